@@ -26,7 +26,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def settings() -> Iterator[str]:
     """A table for each section."""
     rows: dict[str, list[list[str]]] = {}
-    for field in config_loading.fields():
+    for field in (*config_loading.fields(), *config_loading.fields_of_kind("NAME")):
         section = field.name.rpartition(".")[0]
         choices = ", ".join(f"`{choice}`" for choice in field.choices if f"`{choice}`" not in field.help)
         meaning = f"{field.help} One of {choices}." if choices else field.help

@@ -7,10 +7,12 @@ generates a page from this file.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from ray_sched.cores import usable_cores
+from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import LAYOUTS, Layout
 
 
@@ -25,9 +27,11 @@ def setting(
 ) -> Any:
     """Return a dataclass field with a description and the allowed values. The default is always allowed.
 
-    `kind` is the meaning of a string: `address`, `file`, `folder`, `name`, `policy` or `ray address`.
+    `kind` is the value's meaning: `address`, `file`, `folder`, `name`, `policy`, `ray address` or `size`.
     """
     allowed = {"choices": choices, "minimum": minimum, "maximum": maximum, "kind": kind}
+    if default == {}:
+        return field(default_factory=dict, hash=False, metadata={"help": help, **allowed})
     return field(default=default, metadata={"help": help, **allowed})
 
 
@@ -101,6 +105,26 @@ class SchedulerConfig:
 
 
 @dataclass(frozen=True)
+class KindConfig:
+    count: int = setting(0, "Executors of this kind that stay even if idle.", minimum=0)
+    max_count: int = setting(
+        0,
+        "Most executors of this kind; 0: as many as the work can use, and on a single machine as many as "
+        "its cores allow.",
+        minimum=0,
+    )
+    num_cpus: float = setting(1.0, "CPUs of each. NumPy and PyTorch use so many threads.", minimum=0.001)
+    num_gpus: float = setting(0.0, "GPUs of each; for the kind `gpu`, 1 by default.", minimum=0)
+    memory: int = setting(
+        0, "Memory that Ray reserves for each: bytes, or for example `16GB`.", minimum=0, kind="size"
+    )
+    labels: Mapping[str, Any] = setting({}, "Labels that its node must have, as in Ray's `label_selector`.")
+    runtime_env: Mapping[str, Any] = setting(
+        {}, "What Ray sets up for it: `pip`, `env_vars`, `image_uri`, and others."
+    )
+
+
+@dataclass(frozen=True)
 class ExecutorConfig:
     count: int = setting(
         -1,
@@ -109,6 +133,10 @@ class ExecutorConfig:
         minimum=0,
     )
     gpu_count: int = setting(0, "How many of them are GPU executors.", minimum=0)
+    kinds: Mapping[str, KindConfig] = setting(
+        {}, "[Kinds of executors](kinds.md) by name. In a variable, give them as JSON."
+    )
+    max_async_calls: int = setting(100, "Calls of async functions that an executor runs at once.", minimum=1)
     functions_per_executor: int = setting(
         0,
         "Functions that may be pinned on one executor; 0: one with a management node, else any number.",
@@ -226,6 +254,11 @@ class WebConfig:
         maximum=65535,
     )
     token: str = setting("", "Token that requests need; empty: a new one for each start.", kind="name")
+    arguments: str = setting(
+        "short",
+        "What the page shows of the arguments of calls: their beginning (`short`), or nothing (`hidden`).",
+        choices=("short", "hidden"),
+    )
 
 
 @dataclass(frozen=True)
@@ -331,6 +364,15 @@ class Config:
         if self.executor.count >= 0:
             return self.executor.count
         return 0 if self.ray_address else max(3, usable_cores())
+
+    @property
+    def kinds(self) -> dict[str, KindConfig]:
+        """All kinds of executors by name."""
+        return {CPU: KindConfig(), GPU: KindConfig(num_gpus=1), **self.executor.kinds}
+
+    def kind_on_host(self, tid: int) -> str:
+        """Return the kind of an executor that stays on the group's host."""
+        return GPU if 0 < self.executors_on_host - tid <= self.executor.gpu_count else CPU
 
     @property
     def ports(self) -> Layout:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import ipaddress
+import json
 import logging
 import os
+import re
 import socket
 import sys
 import typing
@@ -21,8 +23,9 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from ray_sched.cluster import processes, ray_environment
-from ray_sched.config import Config, Constants
+from ray_sched.config import Config, Constants, KindConfig
 from ray_sched.errors import ConfigError
+from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import FIRST_PLACED
 from ray_sched.yaml_files import read_yaml
 
@@ -101,12 +104,18 @@ def fields() -> Iterator[Field]:
     yield from _fields(Config, "")
 
 
+def fields_of_kind(name: str) -> Iterator[Field]:
+    """Return the settings of a kind of executor."""
+    yield from _fields(KindConfig, f"executor.kinds.{name}.")
+
+
 def _fields(tree: type[Any], prefix: str) -> Iterator[Field]:
     types = typing.get_type_hints(tree)
     for field in dataclasses.fields(tree):
         kind = types[field.name]
         if not dataclasses.is_dataclass(kind):
-            yield Field(prefix + field.name, kind, field.default, **field.metadata)
+            default = {} if field.default is dataclasses.MISSING else field.default
+            yield Field(prefix + field.name, kind, default, **field.metadata)
         elif kind is not Constants:
             yield from _fields(types[field.name], f"{prefix}{field.name}.")
 
@@ -182,14 +191,68 @@ def _not_allowed(source: str, name: str, value: Any, allowed: object) -> ConfigE
 
 def _converted(field: Field, value: Any, source: str) -> Any:
     try:
+        if field.name == "executor.kinds":
+            return {name: _kind(name, given, source) for name, given in _mapping(value).items()}
+        if typing.get_origin(field.type) is Mapping:
+            return _mapping(value)
+        if field.kind == "size":
+            return _size(value)
         if typing.get_origin(field.type) is not tuple:
             return _checked(field, _parsed(field.type, value))
         items = value.split(",") if isinstance(value, str) else value
         if not isinstance(items, (list, tuple)):
             raise ValueError("a list")
         return tuple(_checked(field, text) for item in items if (text := _parsed(str, item)))
+    except ConfigError:
+        raise
     except ValueError as allowed:
         raise _not_allowed(source, field.name, value, allowed) from None
+
+
+def _mapping(value: Any) -> dict[str, Any]:
+    try:
+        found = json.loads(value) if isinstance(value, str) else value
+    except ValueError:
+        found = None
+    if not isinstance(found, dict):
+        raise ValueError("names with their values")
+    return found
+
+
+def _size(value: Any) -> int:
+    found = re.fullmatch(r"(\d+\.?\d*(?:e\+?\d\d?)?) ?(?:([kmgt])(i?))?b?", str(value).strip().lower())
+    if found is None:
+        raise ValueError("a number of bytes, or a size such as 500MB or 16GiB")
+    number, prefix, is_binary = found.groups()
+    return int(Decimal(number) * (1024 if is_binary else 1000) ** " kmgt".index(prefix or " "))
+
+
+def _kind(name: str, given: Any, source: str) -> KindConfig:
+    """Return a kind of executor. A ValueError says what is allowed."""
+    if name == CPU or not re.fullmatch(r"[a-z0-9._-]{1,63}", name):
+        raise ValueError(f"kinds with other names than {CPU}, of small letters, digits, dots and dashes")
+    known, prefix = {field.name: field for field in fields_of_kind(name)}, f"executor.kinds.{name}."
+    values: dict[str, Any] = {"num_gpus": float(name == GPU)}
+    for key, value in _mapping(given or {}).items():
+        if prefix + key not in known:
+            raise _no_setting(source, prefix + key, known)
+        if value is not None:
+            values[key] = _converted(known[prefix + key], value, source)
+    kind = KindConfig(**values)
+    if 0 < kind.max_count < kind.count:
+        raise _not_allowed(
+            source, f"{prefix}max_count", kind.max_count, f"0, or at least count, {kind.count}"
+        )
+    return dataclasses.replace(kind, runtime_env=_typed(kind.runtime_env))
+
+
+def _typed(value: Any, key: str = "") -> Any:
+    """Convert the few values of a `runtime_env` that are not texts: `read_yaml` returns only texts."""
+    if isinstance(value, dict):
+        return {name: str(item) if key == "env_vars" else _typed(item, name) for name, item in value.items()}
+    if key in ("pip_check", "uv_check", "eager_install"):
+        return _one_of(("true", "false"), str(value)) == "true"
+    return _parsed(int, value) if key == "setup_timeout_seconds" else value
 
 
 def _parsed(kind: type[Any], value: Any) -> Any:

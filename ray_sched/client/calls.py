@@ -257,6 +257,8 @@ class Calls:
         if self._is_legacy:
             if isinstance(message, cb.FunctionCall) and message.arguments.keywords:
                 raise BadMessageError(f"{call.future.what}: an original scheduler takes no keyword arguments")
+            if options.executor is not None:
+                raise BadMessageError(f"{call.future.what}: an original scheduler has no kinds of executors")
             if options.time_limit_s is not None or options.key is not None:
                 raise BadMessageError(
                     f"{call.future.what}: an original scheduler supports neither time_limit_s nor key"

@@ -18,6 +18,7 @@ from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
 from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.registration import LatestFunctions, Registration
 from ray_sched.client.request_builders import (
     Continuation,
@@ -89,24 +90,39 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     @overload
     def function(
-        self, function: Callable[P, R], *, name: str | None = None, consistency: str = "normal"
+        self,
+        function: Callable[P, R],
+        *,
+        name: str | None = None,
+        executor: str | None = None,
+        consistency: str = "normal",
     ) -> RemoteFunction[P, R]: ...
 
     @overload
-    def function(self, function: str, *, consistency: str = "normal") -> RemoteFunction[..., Any]: ...
+    def function(
+        self, function: str, *, executor: str | None = None, consistency: str = "normal"
+    ) -> RemoteFunction[..., Any]: ...
 
     @overload
     def function(
-        self, *, name: str | None = None, consistency: str = "normal"
+        self, *, name: str | None = None, executor: str | None = None, consistency: str = "normal"
     ) -> Callable[[Callable[P, R]], RemoteFunction[P, R]]: ...
 
-    def function(self, function: Any = None, *, name: str | None = None, consistency: str = "normal") -> Any:
+    def function(
+        self,
+        function: Any = None,
+        *,
+        name: str | None = None,
+        executor: str | None = None,
+        consistency: str = "normal",
+    ) -> Any:
         """Return a remote function: calling it runs the function on an executor. Also a decorator.
 
         Args:
             function: A Python function, or the name of a registered one.
             name: Register the function under this name, so that other programs can call it. It replaces the
                 function of that name. Without a name, it belongs to this program.
+            executor: The [kind of executor](kinds.md) that runs it, such as "gpu".
             consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
 
         Raises:
@@ -125,18 +141,21 @@ class Client(StoredValues, concurrent.futures.Executor):
         """
         check_consistency(consistency)
         if function is None:
-            return lambda decorated: self.function(decorated, name=name, consistency=consistency)
+            return lambda decorated: self.function(
+                decorated, name=name, executor=executor, consistency=consistency
+            )
         if isinstance(function, RemoteFunction) and function.is_plain:
-            function = function.function
+            function, executor = function.function, executor or function.executor
+        options = DEFAULTS if executor is None else Options(executor=executor)
         if isinstance(function, str):
             check_name("a function", function)
             if function not in self.list(function):
                 raise not_registered(function)
-            return RemoteFunction(self, function, consistency)
-        registration = Registration(self, function, name, plain)
+            return RemoteFunction(self, function, consistency, options=options)
+        registration = Registration(self, function, name, plain, kind=executor or "")
         if name is not None:
             registration.register()
-        return RemoteFunction(self, registration, consistency)
+        return RemoteFunction(self, registration, consistency, options=options)
 
     @overload  # type: ignore[override]
     def submit(self, fn: Callable[P, Future[R]], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...

@@ -16,6 +16,7 @@ from ray_sched.client.functions import bind
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.registration import Snapshot
+from ray_sched.client.request_builders import DagFunction
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.core.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import DagExistsError, InvalidDagError, RaySchedError
@@ -75,6 +76,7 @@ class _Registration:
             functions: list[cb.Function] = []
             links: list[tuple[str, str]] = []
             inputs: dict[str, list[int]] = {}
+            kinds: dict[str, str | None] = {}
             source = ""
             if self._public_name is not None and any(call.inputs for call in calls):
                 # Other programs still send their arguments to the functions of the DAG that this one
@@ -95,12 +97,13 @@ class _Registration:
                 digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
                 message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
                 functions.append(message)
+                kinds[message.name] = group[min(group)].kind
                 function_of.update(dict.fromkeys(group, message.name))
                 if source and positions:
                     links.append((source, message.name))
                 elif positions:
                     inputs[message.name] = positions
-            names = [message.name for message in functions]
+            names = [DagFunction(message.name, executor=kinds.get(message.name)) for message in functions]
             ends = [
                 (function_of[step], function_of[number])
                 for number, call in enumerate(calls)
@@ -161,6 +164,8 @@ class RemoteDag(Generic[P, R]):
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
         """As `RemoteFunction.options`. The time limit is for all functions that one executor runs in
         a row."""
+        if "executor" in changes:
+            raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
         return RemoteDag(self._client, self._registration, self._options.changed(changes))
 
     def __call__(self, *args: P.args, **keywords: P.kwargs) -> Future[R]:

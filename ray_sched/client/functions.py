@@ -117,7 +117,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def has_options(self) -> bool:
-        return self._options is not DEFAULTS
+        """Whether it has other options than `executor`."""
+        return replace(self._options, executor=None) != DEFAULTS
+
+    @property
+    def executor(self) -> str | None:
+        """The kind of executor that this program has chosen for it."""
+        return self._options.executor
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Future[R]]:
         """Make it a method if it is defined in a class. The object is sent as the first argument."""
@@ -133,6 +139,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         - `priority`: Waiting calls with a higher number go first. Default: 0.
         - `key`: Calls with the same key and arguments run once, and share the result for an hour.
         - `detached`: The calls go on if this program dies, and their results are kept. Default: False.
+        - `executor`: The [kind of executor](kinds.md) that runs the calls. Default: that of the function.
 
         Raises:
             BadMessageError: A value is not allowed.
@@ -168,6 +175,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         if (trace := tracing.current()) is not None:
             if self.function is None:
                 self.function = self._client.stored_function(self.name)
+                if self.executor is None and (kind := self._client.stored_kind(self.name)):
+                    self._options = replace(self._options, executor=kind)
             step: Any = trace.add(self, args, keywords)
             return step  # type: ignore[no-any-return]
         if keywords:

@@ -18,6 +18,7 @@ class Changes(TypedDict, total=False):
     priority: int
     key: str | None
     detached: bool
+    executor: str | None
 
 
 @dataclass(frozen=True)
@@ -38,6 +39,8 @@ class Options:
     """With `key`: what the function does (see `meaning.py`). Not for users."""
     detached: bool = False
     """The call goes on if its program dies, and its result is kept."""
+    executor: str | None = None
+    """The kind of executor that runs it."""
 
     def __post_init__(self) -> None:
         errors = self.retry_on if isinstance(self.retry_on, tuple) else (self.retry_on,)
@@ -51,6 +54,7 @@ class Options:
             "priority": _is_number(self.priority, int) and abs(self.priority) < 2**31 - 1,
             "key": self.key is None or (isinstance(self.key, str) and self.key != ""),
             "detached": isinstance(self.detached, bool),
+            "executor": self.executor is None or (isinstance(self.executor, str) and self.executor != ""),
         }
         for name, allowed in _ALLOWED.items():
             if not is_allowed[name]:
@@ -66,6 +70,8 @@ class Options:
     def put_into(self, message: cb.FunctionCall | cb.DagCall) -> None:
         if self.time_limit_s is not None:
             message.time_limit_ms = int(self.time_limit_s * 1000)
+        if self.executor is not None and isinstance(message, cb.FunctionCall):
+            message.kind = self.executor
         if self.priority:
             message.priority = self.priority
         if self.key is not None:
@@ -79,6 +85,7 @@ _ALLOWED: Final = {
     "priority": "give a whole number",
     "key": "give a string that is not empty",
     "detached": "give True or False",
+    "executor": 'give the name of a kind of executor, such as "gpu"',
 }
 
 

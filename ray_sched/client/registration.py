@@ -64,13 +64,16 @@ class Registration:
         public_name: str | None,
         wrap: Wrap,
         captured: Captured | None = None,
+        kind: str = "",
     ) -> None:
-        """`wrap` makes the function that executors run. `captured` is what it refers to, if that is known."""
+        """`wrap` makes the function that executors run. `captured` is what it refers to, if that is known.
+        `kind` is the kind of executor for other programs' calls."""
         check_callable(function, public_name or qualified_name(function))
         self._client = client
         self.function = function
         self._public_name = public_name
         self._wrap = wrap
+        self._kind = kind
         self._captured = captured
         self._name = ""
         self._recursive_name = ""
@@ -140,6 +143,7 @@ class Registration:
             message = build_function(self._wrap(self.function), title, snapshot.captured, expires=is_private)
         finally:
             self._is_pickling = False
+        message.kind = self._kind
         body = message.body
         self.size = len(body)
         if is_private:

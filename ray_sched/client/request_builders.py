@@ -12,6 +12,7 @@ from ray_sched.core.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
 from ray_sched.values import forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
 
 CONSISTENCIES: Final = {"normal": cb.NORMAL, "single": cb.SINGLE, "multi": cb.MULTI}
 
@@ -26,6 +27,7 @@ class DagFunction:
         batching: Run it once for many calls: each of its arguments is a list with one item for each call.
         multiexec: Run it once for each result before it, until its own result is valid.
         invalid_results: With `multiexec`, the results that do not count.
+        executor: The [kind of executor](kinds.md) that runs it. `gpu=True` means "gpu".
 
     Example:
         ```python
@@ -38,6 +40,7 @@ class DagFunction:
     batching: bool = False
     multiexec: bool = False
     invalid_results: tuple[Any, ...] = ()
+    executor: str | None = None
 
 
 @dataclass(frozen=True)
@@ -217,7 +220,8 @@ def _function_reference(dag: str, function: str | DagFunction) -> cb.Dag.Functio
         name=function.name,
         type=cb.MULTIEXEC if function.multiexec else cb.REGULAR,
         invalid_results=invalid_results,
-        gpu=function.gpu,
+        gpu=function.gpu or function.executor == kinds.GPU,
+        kind=None if function.executor == kinds.GPU else function.executor,
         batching=function.batching,
     )
 

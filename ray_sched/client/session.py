@@ -15,7 +15,7 @@ from ray_sched.client.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.future import Future, payload_of
 from ray_sched.client.replies import refusal, response_in
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
-from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, LASTING_PROGRAM
+from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, LASTING_PROGRAM, kinds_in
 from ray_sched.errors import (
     DagExistsError,
     FunctionNotFoundError,
@@ -89,7 +89,9 @@ class Session:
                 key = f"{FUNCTIONS}{name}{GENERATED_MARK}{uuid.uuid4().hex}"
                 self._kvs.put_expiring(key, body, EXPIRES_S)
                 timeout_s += len(body) / SLOWEST_BYTES_PER_S
-                message = cb.Function(name=name, body=STORED + key.encode(), signature=message.signature)
+                message = cb.Function(
+                    name=name, body=STORED + key.encode(), signature=message.signature, kind=message.kind
+                )
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
         if is_constant:
@@ -101,6 +103,10 @@ class Session:
         if lattice is None:
             raise not_registered(name)
         return loads_stored(payload_of(lattice))
+
+    def stored_kind(self, name: str) -> str | None:
+        """Return the kind of executor with which a function was registered."""
+        return kinds_in(self._kvs.get_bytes(KINDS)).get(name)
 
     def register_dag(
         self,
@@ -140,6 +146,8 @@ class Session:
         """
         links = [*connections]
         dag = build_dag(name, functions, links, colocated)
+        if self.is_legacy and any(function.kind for function in dag.functions):
+            raise InvalidDagError(f"DAG {name!r}: an original scheduler knows no kind of executor but gpu")
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
         raw = dag.SerializeToString()
         deadline = time.monotonic() + wait_s

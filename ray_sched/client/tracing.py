@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -67,6 +68,10 @@ class TracedCall:
     """The positions of the DAG's arguments that it needs, in the order in which it gets them."""
     steps: list[int] = field(default_factory=list)
     """The numbers of the calls whose results it needs."""
+
+    @property
+    def kind(self) -> str | None:
+        return None if self.function is None else self.function.executor
 
 
 class Trace:
@@ -245,7 +250,7 @@ def in_functions(calls: Sequence[TracedCall]) -> list[dict[int, TracedCall]]:
 
     Calls have functions of their own, which are pinned and measured one by one. In a large DAG this would
     take long. So there, calls that can only run one after the other share a function, and so do parallel
-    calls if there are very many.
+    calls if there are very many. A function has one kind of executor.
     """
     if len(calls) <= MOST_ALONE:
         return [{number: call} for number, call in enumerate(calls)]
@@ -277,4 +282,8 @@ def in_functions(calls: Sequence[TracedCall]) -> list[dict[int, TracedCall]]:
         for position, chain in enumerate(parallel):
             functions[-1 - position % min(len(parallel), MOST_PARALLEL)] += chains[chain]
         was_single = is_single
-    return [{number: calls[number] for number in sorted(numbers)} for numbers in functions]
+    return [
+        {number: calls[number] for number in of_kind}
+        for numbers in functions
+        for _, of_kind in itertools.groupby(sorted(numbers), lambda number: calls[number].kind)
+    ]

@@ -1,6 +1,6 @@
 """Starts executors anywhere in the Ray cluster, and watches all of them.
 
-They are ordinary actors that ask Ray for a CPU, and for a GPU if they need one. If there is no room, Ray's
+They are ordinary actors that ask Ray for what their kind needs. If there is no room, Ray's
 autoscaler adds a node. A thread of the Policy starts and ends as many as `core.scaling` decides.
 
 It always has a call waiting in each executor, which fails within milliseconds if the executor's process dies.
@@ -25,15 +25,17 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray.exceptions import ActorDiedError, RayTaskError
+from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
 from ray_sched.cluster import local_mode, names, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.messages import ExecutorInfo, Supply, SupplyOfKind
-from ray_sched.config import Config
+from ray_sched.config import Config, KindConfig
 from ray_sched.core.executor import Address
-from ray_sched.core.scaling import NONE_STARTS, Needed, Placed, Scaling
+from ray_sched.core.scaling import Needed, Placed, Scaling
+from ray_sched.cores import usable_cores
 from ray_sched.errors import RaySchedError
+from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -84,12 +86,12 @@ def _remote(cls: str, local_name: str) -> Any:
 class Demand(NamedTuple):
     """How many executors are needed, and which ones the Policy knows."""
 
-    calls: Needed = (0, 0)
-    pins: Needed = (0, 0)
+    calls: Needed = MappingProxyType({})
+    pins: Needed = MappingProxyType({})
     holders: frozenset[Address] = frozenset()
     """Executors that must not leave, because their pins would be lost."""
-    known: Mapping[Address, bool] = MappingProxyType({})
-    """All executors that report here, and whether they have a GPU."""
+    known: Mapping[Address, str] = MappingProxyType({})
+    """All executors that report here, and their kinds."""
 
 
 @dataclass
@@ -97,7 +99,7 @@ class _Watched:
     handle: Any
     is_placed: bool
     """This group has started it, and Ray has chosen its node."""
-    gpu: bool
+    kind: str
     since: float
     """When it, or its next process, began to start."""
     info: ExecutorInfo | None = None
@@ -107,6 +109,34 @@ class _Watched:
     is_leaving: bool = False
     pause_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""
+
+
+@dataclass
+class _Kind:
+    settings: KindConfig
+    scaling: Scaling
+    least: int
+    most: float
+    """How many executors Ray may place."""
+    to_add: str = "add executors"
+    error: str = ""
+    """Why the last one could not start."""
+    is_broken: bool = False
+    """Whether its settings were the reason, so that calls need not wait for the next try."""
+    start_at: float = 0.0
+    """When the next one may start."""
+    pause_s: float = FIRST_RETRY_S
+
+
+def _kind(config: Config, name: str) -> _Kind:
+    executor, settings = config.executor, config.kinds[name]
+    least = max(0, executor.min_count - config.executors_on_host) if name == CPU else settings.count
+    most: float = settings.max_count or math.inf
+    if not config.ray_address:
+        most = settings.max_count or max(least, 1, usable_cores() // settings.num_cpus)
+        if name == CPU or (name == GPU and executor.gpu_count):  # they start with the group
+            least = most = 0
+    return _Kind(settings, Scaling(name, executor.idle_timeout_s), least, most)
 
 
 class Executors:
@@ -127,21 +157,15 @@ class Executors:
         self._retire = retire
         self._on_started, self._on_died, self._on_supply = on_started, on_died, on_supply
         self._demand = Demand()
-        self._scaling = [Scaling(gpu, executor.idle_timeout_s) for gpu in (False, True)]
-        self._least = max(0, executor.min_count - hosted)
+        self._kinds = {name: _kind(config, name) for name in config.kinds}
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
-        """How many executors Ray may place. In a Ray cluster of the group's own, the host has all."""
-        if not config.ray_address:
-            self._least = self._most = 0
-        self._to_add = NONE_STARTS
+        """How many executors of all kinds Ray may place."""
         self._supply: Supply | None = None
         self._watched: dict[str, _Watched] = {}
         """All executors of the Ray cluster, by the names of their actors."""
         self._withdrawn: set[str] = set()
         """The names of actors that were killed and that Ray may still list."""
         self._number = random.SystemRandom().randrange(FIRST_PLACED, MAX_THREADS)
-        self._start_at, self._pause_s, self._error = 0.0, FIRST_RETRY_S, ""
-        """After an executor that could not start: when another one may, the next pause, and the reason."""
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="executors", daemon=True)
@@ -200,7 +224,9 @@ class Executors:
             group, role = named[name]
             with contextlib.suppress(RaySchedError):  # it has just ended
                 is_placed = group == self._config.group_name and names.is_placed(role)
-                self._watch(name, _Watched(names.find(group, role), is_placed, gpu=False, since=now))
+                is_hosted = group == self._config.group_name and not is_placed
+                kind = self._config.kind_on_host(names.executor_number(role)) if is_hosted else CPU
+                self._watch(name, _Watched(names.find(group, role), is_placed, kind, now))
         draining = ray_nodes.draining_nodes()
         own = names.actor_name(self._config.group_name, "")
         for name, watched in self._watched.items():
@@ -209,88 +235,111 @@ class Executors:
                 log.info("actor=%s leaves, because Ray drains its node", name)
                 watched.is_leaving = True
                 watched.handle.depart.remote(False)
-        if self._most:
-            self._to_add = ray_nodes.to_add(gpu=False), ray_nodes.to_add(gpu=True)
+        is_own_cluster = not self._config.ray_address
+        for kind in self._kinds.values():
+            if kind.most and self._most and (self._supply is None or not is_own_cluster):
+                kind.to_add = ray_nodes.to_add(kind.settings, is_own_cluster)
 
     def _scale(self, now: float) -> None:
-        new = self._scale_kind(False, now), self._scale_kind(True, now)
+        new = {kind: self._scale_kind(kind, now) for kind in self._kinds}
         if new != self._supply:
             self._supply = new
             self._on_supply(new)
 
-    def _scale_kind(self, gpu: bool, now: float) -> SupplyOfKind:
-        demand = self._demand
+    def _scale_kind(self, kind: str, now: float) -> SupplyOfKind:
+        demand, state = self._demand, self._kinds[kind]
         placed = {name: self._described(each) for name, each in self._watched.items() if each.is_placed}
         own = {each.address for each in self._watched.values() if each.is_placed}
-        others = sum(kind is gpu for address, kind in demand.known.items() if address not in own)
+        others = sum(each == kind for address, each in demand.known.items() if address not in own)
         returning = [each for each in self._watched.values() if not each.is_placed and each.info is None]
-        returning = [each for each in returning if now - each.since < START_S]
-        needed = max(demand.calls[gpu], demand.pins[gpu])
-        # The kind of executors on the group's host is not known before they have started.
-        missing = needed - others - (0 if gpu else len(returning))
-        least = 0 if gpu else self._least
-        most = self._most - sum(executor.gpu is not gpu for executor in placed.values())
-        change = self._scaling[gpu].change(missing, placed, now, least=least, most=most)
+        returning = [each for each in returning if now - each.since < START_S and each.kind == kind]
+        needed = max(demand.calls.get(kind, 0), demand.pins.get(kind, 0))
+        most = min(state.most, self._most - sum(executor.kind != kind for executor in placed.values()))
+        makes_room = any(
+            other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
+            for other, supply in (self._supply or {}).items()
+        )
+        missing = needed - others - len(returning)
+        change = state.scaling.change(
+            missing, placed, now, least=state.least, most=most, makes_room=makes_room
+        )
         for name in change.withdraw:
             log.info("actor=%s found no room, and is not needed any more", name)
             self._withdrawn.add(name)
             ray.kill(self._watched.pop(name).handle, no_restart=True)
         for name in change.leave:
             self._leave(self._watched[name])
-        if now >= self._start_at:
+        if now >= state.start_at and (self._config.ray_address or not state.to_add):
+            state.is_broken = False
             for _ in range(change.start):
-                self._start(gpu, now)
-        present = [e for e in self._watched.values() if e.is_placed and e.gpu is gpu and not e.is_leaving]
+                self._start(kind, now)
+        present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
-        to_add = self._to_add[gpu]
+        to_add = state.to_add
         if returning:
             to_add = ""
-        elif self._most and change.wanted >= most and not starting:
-            to_add = "raise executor.max_count"
+        elif state.is_broken:
+            to_add = f"correct executor.kinds.{kind}: {state.error}"
+        elif present and change.wanted >= most and not starting:
+            to_add = f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
         return SupplyOfKind(
             max(needed, others + change.wanted),
             others + len(present) - len(starting),
             len(starting),
-            self._why(gpu, starting, now),
+            self._why(kind, starting, now),
             to_add,
         )
 
-    def _why(self, gpu: bool, starting: Sequence[_Watched], now: float) -> str:
-        demand = self._demand
+    def _lacks_room(self, kind: str, now: float) -> bool:
+        """Return whether executors of other kinds may have taken the room for this one."""
+        placed = [each for each in self._watched.values() if each.is_placed]
+        is_slow = any(each.kind == kind and now - each.since >= SLOW_S for each in placed)
+        return not self._kinds[kind].to_add and (is_slow or len(placed) >= self._most)
+
+    def _why(self, kind: str, starting: Sequence[_Watched], now: float) -> str:
+        demand, state = self._demand, self._kinds[kind]
         reasons = [
             f"{what} need {number}"
-            for what, number in (("calls", demand.calls[gpu]), ("pins", demand.pins[gpu]))
+            for what, number in (("calls", demand.calls.get(kind)), ("pins", demand.pins.get(kind)))
             if number
         ]
-        if self._least and not gpu:
+        if state.least and kind == CPU:
             reasons.append(f"executor.min_count is {self._config.executor.min_count}")
-        if self._error:
-            reasons.append(f"the last one did not start: {self._error}")
+        elif state.least:
+            reasons.append(f"executor.kinds.{kind}.count is {state.least}")
+        if state.error:
+            reasons.append(f"the last one did not start: {state.error}")
         waited_s = now - min((each.since for each in starting), default=now)
         if waited_s >= SLOW_S:  # in steps, because each change is sent to the Ingress
             since = f"{waited_s // SLOW_S * SLOW_S:g} s"
             reasons.append(
                 f"Ray has had no room for {len(starting)} of them for {since}, and has added no node"
+                + (", or it sets up their runtime_env" if state.settings.runtime_env else "")
             )
         return "; ".join(reasons)
 
     def _described(self, watched: _Watched) -> Placed:
         info = watched.info
         if info is None:
-            return Placed(watched.gpu, is_leaving=watched.is_leaving)
+            return Placed(watched.kind, is_leaving=watched.is_leaving)
         idle_s = 0.0 if info.address in self._demand.holders else info.idle_s
-        return Placed(info.gpu, info.node, idle_s, watched.is_leaving)
+        return Placed(info.kind, info.node, idle_s, watched.is_leaving)
 
     # --- starting and leaving ---
 
-    def _start(self, gpu: bool, now: float) -> None:
+    def _start(self, kind: str, now: float) -> None:
         self._number = max(FIRST_PLACED, (self._number + 1) % MAX_THREADS)
         name = names.actor_name(self._config.group_name, names.executor_role("", self._number))
-        resources = ray_nodes.NEEDS[gpu]
-        options = {"num_cpus": resources["CPU"], "num_gpus": resources.get("GPU", 0)}
-        with contextlib.suppress(ValueError):  # the name is taken; the next number is tried later
-            handle = start_actor(EXECUTOR_CLASS, name, options, (self._config, self._number, gpu))
-            self._watch(name, _Watched(handle, True, gpu, now))
+        if name in self._watched or name in self._withdrawn:  # the next number is tried later
+            return
+        ip = "" if self._config.ray_address else self._config.host
+        try:
+            options = ray_nodes.options_of(self._kinds[kind].settings, not self._config.ray_address)
+            handle = start_actor(EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip))
+        except (ValueError, TypeError, RuntimeEnvSetupError) as error:  # Ray refuses the options
+            self._on_failed(kind, str(error), is_broken=True)
+        else:
+            self._watch(name, _Watched(handle, True, kind, now))
 
     def _leave(self, watched: _Watched) -> None:
         """End an idle executor, unless it has got a call in the meantime."""
@@ -328,9 +377,14 @@ class Executors:
         if error is None:
             self._on_info(name, watched, done.result())
             self._call(name, watched, self._watch_s())
+        elif isinstance(error, (RuntimeEnvSetupError, ActorUnschedulableError)):
+            if watched.is_placed:  # the text has tracebacks, and all output of the installer
+                lines = [line.strip() for line in str(error).splitlines() if line.strip()]
+                self._on_failed(watched.kind, " ".join(lines[-2:]), is_broken=True)
+            self._forget(name)
         elif isinstance(error, ActorDiedError):
             if watched.is_placed and watched.address is None:
-                self._on_failed(name, error)
+                self._on_failed(watched.kind, str(unwrap_error(name, error)))
             self._forget(name)
         else:
             if watched.info is not None:
@@ -344,19 +398,21 @@ class Executors:
             timer.daemon = True
             timer.start()
 
-    def _on_failed(self, name: str, error: Exception) -> None:
+    def _on_failed(self, kind: str, error: str, *, is_broken: bool = False) -> None:
         """An executor could not start. The next one has to wait."""
-        self._error = str(unwrap_error(name, error))
-        log.warning("%s", self._error)
-        self._start_at = time.monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s, WATCH_S)
+        log.warning("kind=%s did not start: %s", kind, error)
+        state = self._kinds[kind]
+        state.error, state.is_broken = error, is_broken
+        state.start_at = time.monotonic() + (WATCH_S if is_broken else state.pause_s)
+        state.pause_s = min(2 * state.pause_s, WATCH_S)
 
     def _on_begun(self, name: str, watched: _Watched, done: Any) -> None:
         if isinstance(error := done.exception(), RayTaskError):  # for example, another program has its ports
-            self._on_failed(name, error)
+            self._on_failed(watched.kind, str(unwrap_error(name, error)))
             ray.kill(watched.handle, no_restart=True)
         elif error is None:
-            self._pause_s, self._error = FIRST_RETRY_S, ""
+            state = self._kinds[watched.kind]
+            state.pause_s, state.error = FIRST_RETRY_S, ""
 
     def _on_info(self, name: str, watched: _Watched, info: ExecutorInfo) -> None:
         before, watched.info = watched.info, info
@@ -364,7 +420,7 @@ class Executors:
             return
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
             self._on_died(watched.address, False)
-        watched.address, watched.gpu, watched.pause_s = info.address, info.gpu, FIRST_RETRY_S / 2
+        watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
         watched.is_leaving = False
         self._on_started(info)
         if watched.is_placed:  # from now on it may have calls, and is not withdrawn any more

@@ -216,7 +216,7 @@ def _create(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Any
     count = config.executors_on_host
     for tid in range(count):
         role = names.executor_role(config.host, tid)
-        args = (config, tid, tid >= count - config.executor.gpu_count, config.host)
+        args = (config, tid, config.kind_on_host(tid), config.host)
         yield role, _start(config, parts[_EXECUTORS], role, options, args)
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ray_sched.core.executor import Address, Status
 from ray_sched.core.pins import Pin
-from ray_sched.core.scaling import Needed
+from ray_sched.core.scaling import Needed, ToAdd
 
 Send = tuple[str, int, str, bytes]
 """A message that the Ingress sends for the Policy: the executor's IP address and thread, kind, and bytes."""
@@ -41,9 +41,8 @@ class ExecutorBusy(NamedTuple):
 
 
 class CallsWaiting(NamedTuple):
-    """All DAGs whose calls wait for an executor, and how many executors all calls can use now."""
+    """How many executors all calls can use now."""
 
-    dags: frozenset[str]
     needed: Needed
 
 
@@ -78,7 +77,7 @@ Event = (
 
 
 class SupplyOfKind(NamedTuple):
-    """The executors without a GPU, or those with one."""
+    """The executors of a kind."""
 
     wanted: int = 0
     there: int = 0
@@ -89,8 +88,12 @@ class SupplyOfKind(NamedTuple):
     """What the user has to add for further ones; empty if they start by themselves."""
 
 
-Supply = tuple[SupplyOfKind, SupplyOfKind]
-"""Without and with a GPU."""
+Supply = dict[str, SupplyOfKind]
+"""By kind."""
+
+
+def to_add_of(supply: Supply) -> ToAdd:
+    return ToAdd({kind: of_kind.to_add for kind, of_kind in supply.items()})
 
 
 # --- replies ---
@@ -109,5 +112,5 @@ class ExecutorInfo(NamedTuple):
     address: Address
     node: str
     pid: int
-    gpu: bool
+    kind: str
     idle_s: float

@@ -38,6 +38,7 @@ from ray_sched.core.registry import (
 )
 from ray_sched.core.updates import Publisher, Update
 from ray_sched.errors import (
+    BadMessageError,
     NoResourcesError,
     NoSuchDagError,
     QueueFullError,
@@ -48,6 +49,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Histogram, Sample
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
 from ray_sched.wire.codec import STORED, parse_text
 
 log = logging.getLogger(__name__)
@@ -68,8 +70,12 @@ class Catalog:
         self._is_behind = True
         """The Ingress may have missed an update."""
         self._lock = threading.Lock()
+        self._kinds = tuple(config.kinds)
+        self._kinds_lock = threading.Lock()
         self._registry = Registry(
-            Limits(functions=config.scheduler.max_functions, dags=config.scheduler.max_dags)
+            Limits(
+                functions=config.scheduler.max_functions, dags=config.scheduler.max_dags, kinds=self._kinds
+            )
         )
         self.is_loaded = threading.Event()
         """Set when the functions and DAGs from before a restart are known."""
@@ -91,6 +97,8 @@ class Catalog:
         if function.name.startswith(LASTING_PROGRAM):
             self._store.store_program(function.name, function.body)
             return
+        if function.kind and function.kind not in self._kinds:
+            raise BadMessageError(kinds.unknown(function.kind, self._kinds))
         with self._lock:
             self._registry.check_room_for_function(function.name)
         if function.body.startswith(STORED):  # the client has uploaded it, because it is large
@@ -99,7 +107,16 @@ class Catalog:
         self._add_functions([function.name])
         with self._lock:
             self._updates.set_function(function.name, time.time_ns() // 1000)
+        if function.kind != self._updates.kinds.get(function.name, ""):
+            self._store.set_kind(function.name, function.kind)
+            self._read_kinds()
+            self._publish()
         self._note(function.name, "function {} is registered")
+
+    def _read_kinds(self) -> None:
+        with self._kinds_lock:  # so that an older answer does not replace a newer one
+            if (found := self._store.kinds()) != self._updates.kinds:
+                self._updates.kinds, self._is_behind = found, True
 
     def create_dag(self, dag: cb.Dag, num_replicas: int = 0, replace: bool = False) -> None:
         """Create a DAG, as described at the top of this file. 0 replicas mean the configured number.
@@ -111,6 +128,9 @@ class Catalog:
         check_new_name("a DAG", dag.name)
         try:
             self._wait_until_loaded()
+            for function in dag.functions:
+                if not function.kind and not function.gpu:
+                    function.kind = self._updates.kinds.get(function.name, "")
             if replace and self._is_unchanged(dag, replicas):
                 return
             self._create_dag(dag, replicas, replace)
@@ -230,6 +250,7 @@ class Catalog:
     def load(self) -> None:
         """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
         self._add_functions(self._store.functions())
+        self._read_kinds()
         if loaded := self._load_dags(self._store.read_dag_index()):
             log.info("dags=%d were read back from the key-value store", loaded)
         self.is_loaded.set()
@@ -267,6 +288,7 @@ class Catalog:
         with self._lock:
             dags = {**self._registry.dags()}
         try:
+            self._read_kinds()  # other schedulers may have changed them
             self._store.retry_erasing()
             for name in self._store.erased_dags(dags):
                 self._remove_erased_dag(name, dags[name])

@@ -19,7 +19,7 @@ from typing import Final
 
 from ray_sched.client.signatures import SIGNATURES
 from ray_sched.config import Config
-from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK
+from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
@@ -92,6 +92,19 @@ class CatalogStore:
             signature_key = SIGNATURES + function.name
             written[signature_key] = self._kvs.last_write(signature_key, function.signature.encode())
         self._kvs.put_many(written, replaces=True)
+
+    def kinds(self) -> dict[str, str]:
+        """Return the kinds of executors with which functions were registered."""
+        try:
+            return kinds_in(self._kvs.get_bytes(KINDS))
+        except (BadMessageError, LatticeMismatchError) as error:
+            log.error("key=%s holds no kinds of functions: register them again (%s)", KINDS, error)
+            return {}
+
+    def set_kind(self, function: str, kind: str) -> None:
+        with self._index_lock:
+            entries = [f"{each} {name}" for name, each in (self.kinds() | {function: kind}).items() if each]
+            self._kvs.put_bytes(KINDS, shared_pb2.StringSet(keys=entries).SerializeToString())
 
     def _next_version(self, key: str) -> int:
         """Like legacy writers, start with 1. A higher version replaces the stored one."""

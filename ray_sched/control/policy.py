@@ -39,6 +39,7 @@ from ray_sched.cluster.messages import (
     StatusReceived,
     Supply,
     SupplyOfKind,
+    to_add_of,
 )
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.reservations import Reservations
@@ -59,11 +60,12 @@ from ray_sched.core.pins import (
     SendPin,
     SendUnpin,
 )
+from ray_sched.core.scaling import Needed
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Sample
-from ray_sched.wire import internal_pb2, shared_pb2
+from ray_sched.wire import internal_pb2, kinds, shared_pb2
 from ray_sched.wire.codec import parse
 
 log = logging.getLogger(__name__)
@@ -108,9 +110,11 @@ class PolicyActor:
             on_died=self._on_died,
             on_supply=self._on_supply,
         )
-        self._needed_by_calls = (0, 0)
-        cpu, gpu = self._pinning.to_add  # until `_executors` says more
-        self._supply: Supply = (SupplyOfKind(to_add=cpu), SupplyOfKind(to_add=gpu))
+        self._needed_by_calls: Needed = {}
+        # Until `_executors` says more.
+        self._supply: Supply = {kind: SupplyOfKind() for kind in config.kinds} | {
+            kind: SupplyOfKind(to_add=self._pinning.to_add[kind]) for kind in kinds.BUILT_IN
+        }
         self._died: dict[Address, float] = {}
         """When Ray reported that executors died; their earlier statuses do not count any more."""
         self._batch = (0, 0)
@@ -228,10 +232,7 @@ class PolicyActor:
                 "executors": executors,
                 "missing_pins": self._missing_pins(),
                 "reservations": self._reservations.status(),
-                "supply": {
-                    kind: of_kind._asdict()
-                    for kind, of_kind in zip(("CPU", "GPU"), self._supply, strict=True)
-                },
+                "supply": {kinds.label(kind): of_kind._asdict() for kind, of_kind in self._supply.items()},
                 "late_pin_answers": self._pinning.late_answers,
                 "cached_keys": len(self._table.cached_keys),
             }
@@ -276,7 +277,7 @@ class PolicyActor:
             executors = Counter(
                 (
                     "overloaded" if executor.overloaded else "free" if executor.free else "holding",
-                    "gpu" if executor.gpu else "cpu",
+                    executor.kind,
                 )
                 for executor in self._table.executors.values()
             )
@@ -288,13 +289,13 @@ class PolicyActor:
             Sample("missing_pins", missing),
             *(
                 Sample("executor_supply", getattr(of_kind, state), (state, kind))
-                for kind, of_kind in zip(("cpu", "gpu"), supply, strict=True)
+                for kind, of_kind in supply.items()
                 for state in ("wanted", "there", "starting")
             ),
             *(
                 Sample("executors", executors[state, kind], (state, kind))
                 for state in ("free", "holding", "overloaded")
-                for kind in ("cpu", "gpu")
+                for kind in supply
             ),
         ]
 
@@ -322,7 +323,7 @@ class PolicyActor:
                 known = self._table.executors.get(address)
                 if known is not None and at >= known.last_seen and not self._config.standalone:
                     self._table.book(known)
-            case CallsWaiting(_, needed):
+            case CallsWaiting(needed):
                 self._needed_by_calls = needed
             case SendsBlocked(address):
                 self._table.suspect(address)
@@ -357,7 +358,7 @@ class PolicyActor:
 
     def _missing_pins(self) -> dict[str, list[str]]:
         """Return the functions of DAGs that lack a pin, unless all executors left because they were idle."""
-        if self._config.functions_per_executor or self._table.executors or self._supply[False].to_add:
+        if self._config.functions_per_executor or self._table.executors or self._supply[kinds.CPU].to_add:
             return self._pinning.missing()
         return {}
 
@@ -368,7 +369,7 @@ class PolicyActor:
                 self._needed_by_calls,
                 self._pinning.needed(),
                 frozenset(self._pinning.holders()),
-                {address: executor.gpu for address, executor in table.items()},
+                {address: executor.kind for address, executor in table.items()},
             )
         )
 
@@ -386,7 +387,7 @@ class PolicyActor:
     def _on_supply(self, supply: Supply) -> None:
         with self._lock:
             self._supply = supply
-            self._pinning.to_add = supply[False].to_add, supply[True].to_add
+            self._pinning.to_add = to_add_of(supply)
         self._ingress.notify("supply", supply)
 
     def _on_died(self, address: Address, returns: bool) -> None:

@@ -11,7 +11,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Final
@@ -48,12 +47,12 @@ class Availability:
         self._local = config.standalone
         self.executors: dict[Address, Executor] = {}
         self.functions: dict[str, ExecutorPool] = {}
-        self.free = (ExecutorPool(), ExecutorPool())
-        """Executors that report no load and can take a one-shot call: without and with a GPU."""
-        self.room = (ExecutorPool(), ExecutorPool())
-        """Executors that report their load and have room: without and with a GPU."""
-        self.reporting = (IndexedSet(), IndexedSet())
-        """All executors that report their load: without and with a GPU."""
+        self.free = defaultdict[str, ExecutorPool](ExecutorPool)
+        """Executors that report no load and can take a one-shot call, by kind."""
+        self.room = defaultdict[str, ExecutorPool](ExecutorPool)
+        """Executors that report their load and have room, by kind."""
+        self.reporting = defaultdict[str, IndexedSet](IndexedSet)
+        """All executors that report their load, by kind."""
         self.deep_room: dict[Executor, None] = {}
         """Executors that only have room for nested calls, of `Executor.least_depth` or deeper."""
         self.run_us: dict[str, int] = {}
@@ -64,8 +63,8 @@ class Availability:
         self._period_began = 0.0
         self._backing_off: dict[Executor, float] = {}
         """Until when executors are left out because of their utilization."""
-        self.reported_at = -math.inf
-        """When an executor reported its load last."""
+        self.reported_at: dict[str, float] = {}
+        """When an executor of each kind reported its load last."""
 
     # --- executors that report their load ---
 
@@ -85,9 +84,9 @@ class Availability:
         executor = self.executors.get(address)
         if executor is None:
             return
-        self.reported_at = now
+        self.reported_at[executor.kind] = now
         if not executor.reports:
-            self.reporting[executor.gpu].add(executor)
+            self.reporting[executor.kind].add(executor)
             executor.reports = executor.is_ours = True
             self._update_free(executor)
         executor.least_depth = least_depth
@@ -113,7 +112,7 @@ class Availability:
             or executor.least_depth != least_depth
         ):
             return False
-        self.reported_at = now
+        self.reported_at[executor.kind] = now
         return True
 
     def on_no_load(self, address: Address) -> None:
@@ -140,16 +139,16 @@ class Availability:
         if has_room != executor.has_room:
             executor.has_room = has_room
             if has_room:
-                self.room[executor.gpu].add(executor)
+                self.room[executor.kind].add(executor)
             else:
-                self.room[executor.gpu].discard(executor)
+                self.room[executor.kind].discard(executor)
         if can_run and not has_room:
             self.deep_room[executor] = None
         elif self.deep_room:
             self.deep_room.pop(executor, None)
 
     def _forget_load(self, executor: Executor) -> None:
-        self.reporting[executor.gpu].discard(executor)
+        self.reporting[executor.kind].discard(executor)
         executor.reports = False
         executor.sent = executor.left_us = executor.others = executor.least_depth = 0
         executor.runs.clear()
@@ -157,9 +156,13 @@ class Availability:
 
     # --- executors that report no load ---
 
-    def takes_one_shots(self, executor: Executor) -> bool:
-        """Return whether an executor of either kind can run one-shot calls, however busy it is now."""
-        return not executor.gpu and (executor.reports or self._local or not executor.functions)
+    def for_one_shots(self, kind: str) -> list[Executor]:
+        """Return our and the original executors that can run one-shot calls, however busy they are now."""
+        return [
+            executor
+            for executor in self.executors.values()
+            if executor.kind == kind and (executor.reports or self._local or not executor.functions)
+        ]
 
     def book(self, executor: Executor) -> None:
         """Send the executor no further one-shot call until its next status."""
@@ -175,9 +178,9 @@ class Availability:
     def _set_free(self, executor: Executor, free: bool) -> None:
         executor.free = free
         if free:
-            self.free[executor.gpu].add(executor)
+            self.free[executor.kind].add(executor)
         else:
-            self.free[executor.gpu].discard(executor)
+            self.free[executor.kind].discard(executor)
 
     # --- overloaded executors ---
 
@@ -247,5 +250,5 @@ class Availability:
         for function in executor.functions:
             self.functions[function].add(executor)
         if executor.free:
-            self.free[executor.gpu].add(executor)
+            self.free[executor.kind].add(executor)
         self._update_room(executor)

@@ -16,6 +16,7 @@ from ray_sched.core.destination import has_several_sinks
 from ray_sched.core.policies import Request
 from ray_sched.errors import FunctionNotFoundError, InvalidDagError
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
 from ray_sched.wire.codec import delimited, is_too_long
 
 BEGIN = "BEGIN"
@@ -39,6 +40,7 @@ class Limits:
     name_bytes: int = 1024
     functions: int = 100_000
     dags: int = 10_000
+    kinds: tuple[str, ...] = kinds.BUILT_IN
 
 
 LIMITS = Limits()
@@ -54,7 +56,7 @@ class PlannedFunction(NamedTuple):
     """The beginning of its entry in a schedule's map of arguments."""
     request: Request
     """What a policy gets for a call without references."""
-    gpu: bool
+    kind: str
 
 
 class Plan(NamedTuple):
@@ -71,9 +73,8 @@ class Plan(NamedTuple):
     """The positions of functions that can run side by side."""
     is_chain: bool
     """Whether one executor can run the whole DAG without any loss of parallelism."""
-    kinds: tuple[bool, ...]
-    """Which executors it needs: without a GPU (False), with one (True), or both. That of its first function
-    comes first."""
+    kinds: tuple[str, ...]
+    """The kinds of executors that it needs. That of its first function comes first."""
 
 
 def plan_of(dag: cb.Dag) -> Plan:
@@ -87,7 +88,7 @@ def plan_of(dag: cb.Dag) -> Plan:
             ).SerializeToString(deterministic=True),
             delimited(1, function.name.encode()),
             Request(function.name),
-            function.gpu,
+            kinds.of_function(function),
         )
         for function in dag.functions
     )
@@ -105,12 +106,12 @@ def plan_of(dag: cb.Dag) -> Plan:
         steps=_steps(upstream),
         kinds=tuple(
             dict.fromkeys(
-                [*(f.gpu for f in dag.functions if not upstream[f.name]), *(f.gpu for f in dag.functions)]
+                [*(f.kind for f in functions if not upstream[f.name]), *(f.kind for f in functions)]
             )
         ),
         is_chain=is_tree
         and not has_several_sinks(dag)
-        and len({function.gpu for function in dag.functions}) == 1
+        and len({kinds.of_function(function) for function in dag.functions}) == 1
         and all(function.type == cb.REGULAR and not function.batching for function in dag.functions),
     )
 
@@ -148,6 +149,8 @@ def _problems(dag: cb.Dag, names: list[str], limits: Limits) -> Iterator[str]:
             f"is too large: each call sends the whole DAG to each of its {len(names)} functions, "
             f"{size} bytes in all; the limit is {MAX_PLAN_BYTES}"
         )
+    for kind in (kind for kind in map(kinds.of_function, dag.functions) if kind not in limits.kinds):
+        yield f"cannot run: {kinds.unknown(kind, limits.kinds)}"
     if "" in known:
         yield "has a function without a name"
     if BEGIN in known:

@@ -13,6 +13,7 @@ never say when a function of a DAG is done, so DAG calls go at once to the execu
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NoReturn
@@ -26,13 +27,14 @@ from ray_sched.core.executor_table import COUNT_MASK, ExecutorPool, ExecutorTabl
 from ray_sched.core.history import Decisions
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
 from ray_sched.core.references import may_refer, references_of
-from ray_sched.core.scaling import NONE_STARTS
+from ray_sched.core.scaling import ToAdd
 from ray_sched.core.schedules import ID, common_fields
 from ray_sched.core.waiting_calls import CallQueue, WaitingCall, WaitingCalls
 from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2
+from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import FIXED_64, delimited, parse, varint
+from ray_sched.wire.kinds import CPU
 
 CALL, SCHEDULE, TRIGGER = "call", "schedule", "trigger"
 """The kinds of message that a call sends, named as their ports in `Layout`."""
@@ -85,6 +87,7 @@ class Dispatcher:
         refuses_when_overloaded: bool = True,
         first_number: int = 1,
         ingress: int = 0,
+        known_kinds: Sequence[str] = kinds.BUILT_IN,
     ) -> None:
         """`remembered` is the number of decisions that are kept for `ray-sched why`.
 
@@ -113,9 +116,10 @@ class Dispatcher:
         self._last_executors: dict[str, Executor] = {}
         """The executor that got each function or chain last. It has the code."""
         self._no_executor_since: dict[CallQueue, float] = {}
-        self.to_add = NONE_STARTS
-        """What the user has to add for further executors, without and with a GPU. Empty if they start by
-        themselves."""
+        self.to_add = ToAdd()
+        self._known_kinds = known_kinds
+        self.function_kinds: Mapping[str, str] = {}
+        """The kinds of executors with which functions were registered."""
 
     def new_id(self) -> str:
         """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
@@ -159,10 +163,13 @@ class Dispatcher:
         name, key, id = call.name, call.response_key or call.id, call.id
         if not name:
             raise BadMessageError("a call has to name its function")
-        message, queue = message or call.SerializeToString(), self.waiting.one_shot
-        executor = self._pick_for_call(name, message, now, call) if queue.deepest < 0 else None
+        kind = call.kind or self.function_kinds.get(name, CPU)
+        if kind not in self._known_kinds:
+            raise BadMessageError(kinds.unknown(kind, self._known_kinds))
+        message, queue = message or call.SerializeToString(), self.waiting.lanes[kind].one_shot
+        executor = self._pick_for_call(name, kind, message, now, call) if queue.deepest < 0 else None
         if executor is None and not call.depth and (queue.deepest < 0 or queue in self._no_executor_since):
-            self._check_may_wait(name, id or key, now)
+            self._check_may_wait(name, kind, id or key, now)
         if not key:
             key = self.new_id()
             message += delimited(RESPONSE_KEY, key.encode()) + TEMPORARY
@@ -172,7 +179,7 @@ class Dispatcher:
             self.waiting.add(
                 queue,
                 WaitingCall(
-                    number, False, name, key, message, now, 0.0, to, False, client, depth, call.priority
+                    number, False, name, key, message, now, 0.0, to, False, client, depth, call.priority, kind
                 ),
             )
             return key, []
@@ -195,7 +202,7 @@ class Dispatcher:
             if dispatched is not None:
                 return dispatched
         queue = self._queue_of(plan)
-        if queue.deepest < 0 and self._table.room[queue is self.waiting.gpu].available.items:
+        if queue.deepest < 0 and self._table.room[queue.kind].available.items:
             return self._send_dag(plan, call, call_id, now, unix_s, now)
         response_id, continued = call.output_key or call_id, call.HasField("continuation")
         to = Destination.of_dag_call(call, response_id).plain()
@@ -242,7 +249,7 @@ class Dispatcher:
                 message = cb.DagCall.FromString(call.body)
                 plan = self._plan(call.name)
                 return call, self._send_dag(plan, message, call.id, now, call.unix_s, call.at, executor)
-            executor = executor or self._pick_for_call(call.name, call.body, now)
+            executor = executor or self._pick_for_call(call.name, call.kind, call.body, now)
             if executor is None:  # the policy refuses all of them
                 self.waiting.restore(queue, call)
                 return None
@@ -259,14 +266,19 @@ class Dispatcher:
     def take_expired(self, now: float) -> Iterator[tuple[WaitingCall, RaySchedError]]:
         """Take the calls that have waited too long for an executor that could run them."""
         for queue in self.waiting.queues:
-            to_add = self.to_add[queue is self.waiting.gpu]
+            to_add = self.to_add[queue.kind]
             if queue.deepest < 0 or self._can_run(queue) or not to_add:
                 self._no_executor_since.pop(queue, None)
-            elif now - self._no_executor_since.setdefault(queue, now) >= NO_EXECUTOR_S:
+                continue
+            waited_s = now - self._no_executor_since.setdefault(queue, now)
+            # Executors of the built-in kinds may also be started by hand.
+            is_hopeless = queue.kind not in kinds.BUILT_IN and not self._may_come(queue.kind, now)
+            if waited_s >= NO_EXECUTOR_S or is_hopeless:
                 while queue.deepest >= 0:
                     call = self.waiting.take(queue)
                     if call is not None:
-                        reason = f"no executor for {call.name!r} was known for {NO_EXECUTOR_S:g} s: {to_add}"
+                        when = "can start" if is_hopeless else f"was known for {NO_EXECUTOR_S:g} s"
+                        reason = f"no {kinds.noun(queue.kind)} for {call.name!r} {when}: {to_add}"
                         error = NoResourcesError(reason)
                         self.note_failed(call, error, now)
                         yield call, error
@@ -276,7 +288,8 @@ class Dispatcher:
         waiting = self.waiting
         for call in calls:
             plan = self._plans.get(call.name) if call.is_dag else None
-            queue = waiting.dags if call.is_dag else waiting.one_shot
+            lane = waiting.lanes[call.kind]
+            queue = lane.dags if call.is_dag else lane.one_shot
             waiting.restore(
                 queue if plan is None else self._queue_of(plan), call._replace(at=min(call.at, now))
             )
@@ -284,29 +297,24 @@ class Dispatcher:
     def _queue_of(self, plan: Plan) -> CallQueue:
         """Return the queue in which calls of a DAG wait: that for its first function, unless executors of
         another kind have to start before."""
-        gpu = plan.kinds[0]
+        kind = plan.kinds[0]
         if len(plan.kinds) > 1:
             reporting = self._table.reporting
-            gpu = next((kind for kind in plan.kinds if not reporting[kind] and not self.to_add[kind]), gpu)
-        return self.waiting.gpu if gpu else self.waiting.dags
+            kind = next((each for each in plan.kinds if not reporting[each] and not self.to_add[each]), kind)
+        return self.waiting.lanes[kind].dags
 
     def _ready_queue(self) -> tuple[CallQueue, Executor | None] | None:
         """Return the queue whose turn it is, and the executor if there is no choice."""
         table, waiting = self._table, self.waiting
-        has_room = bool(table.room[False].available.items)
-        ready = []
-        if waiting.one_shot.deepest >= 0 and (has_room or table.free[False].available.items):
-            ready.append(waiting.one_shot)
-        if waiting.dags.deepest >= 0 and has_room:
-            ready.append(waiting.dags)
-        if len(ready) == 2:  # the deepest call first, then the oldest
-            ready.sort(key=lambda queue: (-queue.deepest, queue.first().at))
-        if ready:
-            return ready[0], None
-        if waiting.gpu.deepest >= 0 and table.room[True].available.items:
-            return waiting.gpu, None
+        for kind, (one_shot, dags) in waiting.lanes.items():
+            has_room = table.room[kind].available.items
+            if has_room and dags.deepest >= 0:  # the deepest call first, then the oldest
+                ready = [one_shot, dags] if one_shot.deepest >= 0 else [dags]
+                return min(ready, key=lambda queue: (-queue.deepest, queue.first().at)), None
+            if one_shot.deepest >= 0 and (has_room or table.free[kind].available.items):
+                return one_shot, None
         for executor in table.deep_room:
-            for queue in (waiting.gpu,) if executor.gpu else (waiting.one_shot, waiting.dags):
+            for queue in waiting.lanes[executor.kind]:
                 if queue.deepest >= executor.least_depth:
                     return queue, executor
         return None
@@ -314,15 +322,14 @@ class Dispatcher:
     def _can_run(self, queue: CallQueue) -> bool:
         """Return whether a known executor could run calls of the queue, however busy it is."""
         table = self._table
-        if queue is not self.waiting.one_shot:
-            return bool(table.reporting[queue is self.waiting.gpu])
-        return bool(table.reporting[False]) or any(map(table.takes_one_shots, table.executors.values()))
+        return bool(table.reporting[queue.kind]) or (
+            queue is self.waiting.lanes[queue.kind].one_shot and bool(table.for_one_shots(queue.kind))
+        )
 
-    def _may_come(self, gpu: bool, now: float) -> bool:
+    def _may_come(self, kind: str, now: float) -> bool:
         """Return whether executors start by themselves, or have all ended a short time ago: they usually
         restart."""
-        table = self._table
-        return not self.to_add[gpu] or (not table.executors and now - table.reported_at < NO_EXECUTOR_S)
+        return not self.to_add[kind] or now - self._table.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
 
     def _awaits_executors(self, plan: Plan, now: float) -> bool:
         """Return whether a DAG has to wait until executors start, because no present one holds its
@@ -330,16 +337,15 @@ class Dispatcher:
         is_held = all(map(self._table.functions.__contains__, plan.names))
         return not is_held and self._may_come(plan.kinds[0], now)
 
-    def _check_may_wait(self, name: str, id: str, now: float) -> None:
+    def _check_may_wait(self, name: str, kind: str, id: str, now: float) -> None:
         """Raise NoResourcesError if no known executor could run a one-shot call, or if the policy's limits
         leave none."""
-        table = self._table
-        able = [e for e in table.executors.values() if table.takes_one_shots(e)]
+        able = self._table.for_one_shots(kind)
         overloaded = sum(e.overloaded and not e.suspected for e in able)
-        if not able and self._may_come(False, now):
+        if not able and self._may_come(kind, now):
             return
         if not able:
-            refused = f"no executor is known that could run {name!r}: {self.to_add[False]}"
+            refused = f"no {kinds.noun(kind)} is known that could run {name!r}: {self.to_add[kind]}"
         elif overloaded and overloaded == len(able) and self._refuses_when_overloaded:
             limits = "policy.max_recent_calls, policy.max_utilization"
             refused = f"all {overloaded} executors for {name!r} are overloaded ({limits}): try again"
@@ -351,11 +357,11 @@ class Dispatcher:
     # --- the choice of an executor ---
 
     def _pick_for_call(
-        self, name: str, message: bytes, now: float, call: cb.FunctionCall | None = None
+        self, name: str, kind: str, message: bytes, now: float, call: cb.FunctionCall | None = None
     ) -> Executor | None:
         """Return the executor for a one-shot call; None if it has to wait."""
         table = self._table
-        room, free = table.room[False], table.free[False]
+        room, free = table.room[kind], table.free[kind]
         if call is None:
             call = cb.FunctionCall.FromString(message)
         if call.source_hint == cb.STORAGE:
@@ -418,18 +424,19 @@ class Dispatcher:
                 picked = executor
         return picked
 
-    def _pick_least_busy(self, gpu: bool) -> Executor:
+    def _pick_least_busy(self, kind: str) -> Executor:
         """Return the least busy one of a random sample. Raises NoResourcesError."""
-        self._check_known(gpu)
-        sample = known = self._table.reporting[gpu].items
+        self._check_known(kind)
+        sample = known = self._table.reporting[kind].items
         if len(known) > SAMPLE_SIZE:
             sample = [known[int(self._rng.random() * len(known))] for _ in range(SAMPLE_SIZE)]
         return min(sample, key=lambda e: (e.suspected, e.others + len(e.runs), e.left_us))
 
-    def _check_known(self, gpu: bool) -> None:
-        if not self._table.reporting[gpu]:
-            kind = "GPU executor" if gpu else "executor"
-            raise NoResourcesError(f"no {kind} is known: wait until the group has started, or add executors")
+    def _check_known(self, kind: str) -> None:
+        if not self._table.reporting[kind]:
+            raise NoResourcesError(
+                f"no {kinds.noun(kind)} is known: {self.to_add[kind] or 'wait until one has started'}"
+            )
 
     def _runs_on_reporting(self, plan: Plan) -> bool:
         """Return whether a DAG runs on executors that report their load.
@@ -438,10 +445,9 @@ class Dispatcher:
         that do not report has to run there.
         """
         table = self._table
-        reporting = table.reporting
-        if not reporting[False] and not reporting[True]:
+        if not table.reported_at or not (reporting := sum(map(len, table.reporting.values()))):
             return False
-        if len(reporting[False]) + len(reporting[True]) == len(table.executors):
+        if reporting == len(table.executors):
             return True
         for name in plan.names:
             holders = table.functions.get(name)
@@ -455,7 +461,7 @@ class Dispatcher:
         self, name: str, id: str, key: str, message: bytes, executor: Executor, now: float, came_at: float
     ) -> Dispatched:
         table = self._table
-        self._remember((now, id or key, key, name, executor, table.room[False].sizes, came_at))
+        self._remember((now, id or key, key, name, executor, table.room[executor.kind].sizes, came_at))
         table.note_calls((executor,))
         self._arrivals.on_function(name)
         if executor.reports:
@@ -494,7 +500,7 @@ class Dispatcher:
         given."""
         fields, requests = common_fields(plan, call, call_id, unix_s)
         first = plan.functions[plan.sources[0][0]]
-        sizes = [self._table.room[first.gpu].sizes]
+        sizes = [self._table.room[first.kind].sizes]
         if plan.is_chain:
             executor = executor or self._pick_for_chain(plan, requests, now)
             run_us = sum([self._table.run_us.get(name, LONG_US) for name in plan.names])
@@ -519,7 +525,7 @@ class Dispatcher:
         request = first.request
         if requests:  # this executor reads the data of all functions
             request = Request(first.name, [key for each in requests.values() for key in each.references])
-        executor = self._pick_with_room(self._table.room[first.gpu], request, plan.name, now)
+        executor = self._pick_with_room(self._table.room[first.kind], request, plan.name, now)
         self._set_last_executor(plan.name, executor)
         return executor
 
@@ -528,17 +534,17 @@ class Dispatcher:
     ) -> tuple[list[Executor], list[bytes]]:
         """Return the executor of each function, and the number of its run."""
         table = self._table
-        for gpu in {function.gpu for function in plan.functions}:
-            self._check_known(gpu)  # before any run is counted
+        for kind in plan.kinds:
+            self._check_known(kind)  # before any run is counted
         places: dict[int, tuple[Executor, bytes]] = {}
         # The sources come first, because they can start at once. Each run counts for the next choice.
         for position in dict.fromkeys([*(position for position, _ in plan.sources), *range(len(plan.names))]):
             function = plan.functions[position]
-            room = table.room[function.gpu]
+            room = table.room[function.kind]
             if executor is None and room.available.items:
                 request = requests.get(function.name, function.request)
                 executor = self._pick_with_room(room, request, function.name, now)
-            executor = executor or self._pick_least_busy(function.gpu)
+            executor = executor or self._pick_least_busy(function.kind)
             run_us = table.run_us.get(function.name, LONG_US)
             places[position] = executor, self._number(executor, run_us, now)
             executor = None

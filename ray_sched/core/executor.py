@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
+from ray_sched.wire.kinds import CPU, GPU
 
 Address = tuple[str, int]
 """IP address and thread number of an executor."""
@@ -24,7 +25,7 @@ class Status(NamedTuple):
     functions: tuple[str, ...] = ()
     utilization: float = 0.0
     running: bool = True
-    gpu: bool = False
+    kind: str = CPU
     process: int = 0
     """A random number for each process of the executor; 0 for the first one, and always for original
     Cloudburst executors."""
@@ -43,7 +44,7 @@ class Executor:
     ip: str
     tid: int
     address: Address = field(init=False)
-    gpu: bool = False
+    kind: str = CPU
     process: int = 0
     """The process that sent the last status, as in `Status`."""
     last_seen: float = 0.0
@@ -100,6 +101,11 @@ class Executor:
     @property
     def name(self) -> str:
         return f"{self.ip}:{self.tid}"
+
+    @property
+    def gpu(self) -> bool:
+        """For the policies of other packages."""
+        return self.kind == GPU
 
     def entry(self, function: str) -> bytes:
         """Return the serialized entry in `DagSchedule.locations` that sends a function to this executor."""

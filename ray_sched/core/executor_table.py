@@ -61,7 +61,7 @@ class ExecutorTable(Availability):
         """Take in a status. Return True if it changed more than the time and the utilization."""
         address, functions = status.address, [*status.functions]
         if self.on_unchanged_status(
-            address, functions, status.utilization, status.running, status.gpu, status.process, now
+            address, functions, status.utilization, status.running, status.kind, status.process, now
         ):
             return False
         executor = self.executors.get(address)
@@ -82,10 +82,10 @@ class ExecutorTable(Availability):
         executor.reported = True
         executor.process = status.process or executor.process
         executor.utilization = status.utilization
-        if executor.gpu != status.gpu:
+        if executor.kind != status.kind:
             self._set_free(executor, False)
             self._forget_load(executor)
-            executor.gpu = status.gpu
+            executor.kind = status.kind
             changed = True
         if executor.suspected and not executor.full:
             self._set_suspected(executor, False)
@@ -103,7 +103,7 @@ class ExecutorTable(Availability):
         functions: Sequence[str],
         utilization: float,
         running: bool,
-        gpu: bool,
+        kind: str,
         process: int,
         now: float,
     ) -> bool:
@@ -121,7 +121,7 @@ class ExecutorTable(Availability):
             or executor.awaiting_status
             or (executor.suspected and not executor.full)
             or (executor.unconfirmed and not executor.is_ours)
-            or executor.gpu != gpu
+            or executor.kind != kind
             or executor.free != self._is_free(executor)
             or not 0.0 <= utilization <= self._usual_utilization
             or (process and (process != executor.process or process == self._replaced.get(address)))
@@ -314,7 +314,7 @@ class ExecutorTable(Availability):
                     *e.address,
                     tuple(sorted(e.functions - e.peer_reported)),
                     e.utilization,
-                    gpu=e.gpu,
+                    kind=e.kind,
                     process=e.process,
                 ),
                 e.last_seen,

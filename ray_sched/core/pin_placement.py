@@ -1,6 +1,6 @@
 """Which executor a pin goes to.
 
-- A function goes to a free executor of its kind (with or without a GPU) that has room for it.
+- A function goes to a free executor of its kind that has room for it.
 - Where executors hold several functions, as in local mode, the one with the fewest gets the next.
 - Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
   the one with the most room.
@@ -27,6 +27,8 @@ from ray_sched.core.pin_states import (
     TrackedPin,
 )
 from ray_sched.core.policies import Rng
+from ray_sched.core.scaling import ToAdd
+from ray_sched.wire import kinds
 
 
 class Placement:
@@ -41,7 +43,7 @@ class Placement:
 
     def choose(self, pin: TrackedPin, owed: int) -> Executor | None:
         """Return an executor for the pin; None unless more than `owed` executors have room for it."""
-        candidates = [e for e in self._executors.free[pin.request.gpu] if self._may_take(pin, e)]
+        candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
         if len(candidates) <= owed:
             return None
         if pin.request.colocated:
@@ -58,8 +60,8 @@ class Placement:
 
     def has_room_for_all(self, pin: TrackedPin) -> bool:
         """Return whether executors have room for all pins of the pin's DAG and kind at once."""
-        free = [executor.address for executor in self._executors.free[pin.request.gpu]]
-        needed = sum(other.request.gpu is pin.request.gpu for other in self._pins.of(pin.dag))
+        free = [executor.address for executor in self._executors.free[pin.request.kind]]
+        needed = sum(other.request.kind == pin.request.kind for other in self._pins.of(pin.dag))
         return needed <= sum(max(0, self._capacity - len(self._placed(address))) for address in free)
 
     def may_come_free(self, pin: TrackedPin) -> bool:
@@ -138,8 +140,8 @@ class Placement:
 
     # --- why there is none ---
 
-    def why_none(self, pin: TrackedPin, to_add: tuple[str, str]) -> str:
-        kind = "GPU executor" if pin.request.gpu else "executor"
+    def why_none(self, pin: TrackedPin, to_add: ToAdd) -> str:
+        kind = kinds.noun(pin.request.kind)
         if pin.tried:
             tried = ", ".join(f"{ip}:{tid}" for ip, tid in sorted(pin.tried))
             return (
@@ -151,7 +153,7 @@ class Placement:
             if pin.request.batching and not self._capacity
             else f"free {kind}"
         )
-        return f"no {free} for {pin.function!r}: {to_add[pin.request.gpu]}, or delete a DAG"
+        return f"no {free} for {pin.function!r}: {to_add[pin.request.kind]}, or delete a DAG"
 
 
 def _conflicts(pin: TrackedPin, placed: Iterable[TrackedPin]) -> bool:

@@ -16,6 +16,7 @@ rejected as functions are missing in statuses, it was those. Answers and statuse
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
@@ -42,7 +43,7 @@ from ray_sched.core.pin_states import (
 )
 from ray_sched.core.pins import Effect, Pin, PinRequest, PinsDone, parse_answer_name
 from ray_sched.core.policies import Rng
-from ray_sched.core.scaling import NONE_STARTS, Needed
+from ray_sched.core.scaling import Needed, ToAdd
 
 REPAIR_DELAY_S: Final = 0.05
 """When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
@@ -81,7 +82,7 @@ class Pinning:
         """When DAGs were created or deleted, since the last list of all DAGs."""
         self._listed_at = float("-inf")
         self._knows_dags = True
-        self.to_add = NONE_STARTS
+        self.to_add = ToAdd()
         """As `Dispatcher.to_add`."""
         self._returning: dict[Address, float] = {}
         """Executors that Ray restarts, and until when pins wait for them."""
@@ -103,18 +104,18 @@ class Pinning:
         return missing
 
     def needed(self) -> Needed:
-        """Return how many executors the pins need, without and with a GPU. Where an executor holds any number
+        """Return how many executors of each kind the pins need. Where an executor holds any number
         of functions, only new DAGs need one: calls of the others can run anywhere."""
-        number = [0, 0]
+        number: Counter[str] = Counter()
         for dag in self._pins.dags() if self._capacity else self._creations:
             for pin in self._pins.of(dag):
-                number[pin.request.gpu] += 1
+                number[pin.request.kind] += 1
         if not self._capacity:
-            return min(1, number[False]), min(1, number[True])
+            return dict.fromkeys(number, 1)
         for executor in self._executors.executors.values():
-            if number[executor.gpu] and executor.functions and not self._pins.of(executor.address):
-                number[executor.gpu] += self._capacity  # another scheduler's functions fill it
-        return -(-number[False] // self._capacity), -(-number[True] // self._capacity)
+            if number[executor.kind] and executor.functions and not self._pins.of(executor.address):
+                number[executor.kind] += self._capacity  # another scheduler's functions fill it
+        return {kind: -(-pins // self._capacity) for kind, pins in number.items()}
 
     def holders(self) -> set[Address]:
         """Return the executors whose pins would be lost if they left."""
@@ -135,7 +136,7 @@ class Pinning:
         """Return whether a creation waits for executors that may start."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
-        return any(pin.state is WANTED and not self.to_add[pin.request.gpu] for pin in pins)
+        return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
         """Give up a creation that nobody waits for any more."""
@@ -341,13 +342,13 @@ class Pinning:
         pins = self._pins.of(dag)
         if not self._capacity or any(pin.state is not WANTED for pin in pins):
             return True
-        by_kind = {pin.request.gpu: pin for pin in pins}.values()
+        by_kind = {pin.request.kind: pin for pin in pins}.values()
         lacking = [p for p in by_kind if not (self._placement.has_room_for_all(p) or self._may_come_free(p))]
-        return not lacking or any(self.to_add[pin.request.gpu] for pin in lacking)
+        return not lacking or any(self.to_add[pin.request.kind] for pin in lacking)
 
     def _place(self, pin: TrackedPin, now: float) -> None:
         """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
-        executor = self._placement.choose(pin, self._owed(pin.request.gpu) if pin.creation else 0)
+        executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
         if executor is not None:
             if not self._await_statuses():
                 self._rejections = 0
@@ -357,7 +358,7 @@ class Pinning:
             self._pins.move(pin, SENT, now, "is asked", executor.address)
         elif self._may_come_free(pin):
             return
-        elif pin.creation and (pin.rejected or self.to_add[pin.request.gpu]):
+        elif pin.creation and (pin.rejected or self.to_add[pin.request.kind]):
             self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
         else:
             # A new DAG looks again at each event: an executor may have started.
@@ -371,8 +372,8 @@ class Pinning:
             or (not self._capacity and bool(self._await_statuses()))  # it may turn out to be ours
         )
 
-    def _owed(self, gpu: bool) -> int:
-        lost = [pin for pin in self._pins.of(WANTED) if not pin.creation and pin.request.gpu is gpu]
+    def _owed(self, kind: str) -> int:
+        lost = [pin for pin in self._pins.of(WANTED) if not pin.creation and pin.request.kind == kind]
         return len(lost) if self._capacity else 0
 
     # --- how it ends ---

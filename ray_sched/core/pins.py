@@ -7,11 +7,12 @@ from typing import NamedTuple
 
 from ray_sched.core.executor import Address
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
 
 
 class PinRequest(NamedTuple):
     function: str
-    gpu: bool = False
+    kind: str = kinds.CPU
     batching: bool = False
     colocated: bool = False
 
@@ -60,7 +61,7 @@ Effect = SendPin | SendUnpin | Forget | PinsDone
 def pin_requests(dag: cb.Dag, replicas: int) -> list[PinRequest]:
     colocated = set(dag.colocated)
     return [
-        PinRequest(function.name, function.gpu, function.batching, function.name in colocated)
+        PinRequest(function.name, kinds.of_function(function), function.batching, function.name in colocated)
         for function in dag.functions
         for _ in range(replicas)
     ]

@@ -17,6 +17,8 @@ from typing import Final
 from ray_sched.core.dags import LIMITS, Limits, validate_dag
 from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import shared_pb2
+from ray_sched.wire.codec import parse
 
 FUNCTIONS: Final = "funcs/"
 """The beginning of the keys at which functions are stored."""
@@ -28,6 +30,16 @@ PROGRAM: Final = f"program{GENERATED_MARK}"
 """The beginning of the names under which the source files of programs are stored like functions..."""
 LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
 """...and of those that functions with a public name need, which do not expire."""
+
+
+KINDS: Final = "ray_sched/kinds"
+"""The key of a `StringSet` with "KIND NAME" for each function that was registered with a kind of executor."""
+
+
+def kinds_in(stored: bytes | None) -> dict[str, str]:
+    """Return the kinds by function in the value of `KINDS`. Raises BadMessageError."""
+    entries = parse(shared_pb2.StringSet, stored or b"").keys
+    return {name: kind for kind, _, name in (entry.partition(" ") for entry in entries)}
 
 
 def arguments_of(dag: str) -> str:

@@ -6,11 +6,13 @@
    needed any more for `SETTLE_S`, it is withdrawn.
 3. As many stay as were needed at some moment of the idle time. The others leave, those first whose node has
    been idle for the longest time, because Ray can only remove a node without executors.
+4. While another kind has no executor for lack of room, idle ones do not wait for the idle time.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
@@ -18,6 +20,7 @@ from ray_sched.core.availability import LONG_US, Availability
 from ray_sched.core.dags import Plan
 from ray_sched.core.executor import Executor
 from ray_sched.core.waiting_calls import WaitingCalls
+from ray_sched.wire.kinds import CPU
 
 WORTH_US: Final = LONG_US
 """Work for which it is worth to start an executor."""
@@ -28,33 +31,38 @@ SETTLE_S: Final = 1.0
 MAX_STARTING: Final = 200
 """Executors for which Ray looks for room at the same time."""
 
-NONE_STARTS: Final = ("add executors", "add executors")
-"""What the user has to do if no executor starts by itself."""
+Needed = Mapping[str, int]
+"""Numbers of executors by kind, without the kinds of which none is needed."""
 
-Needed = tuple[int, int]
-"""Numbers of executors: without and with a GPU."""
+
+class ToAdd(dict[str, str]):
+    """By kind: what the user has to do for further executors. Empty if they start by themselves."""
+
+    def __missing__(self, kind: str) -> str:
+        return "add executors"
 
 
 def needed_by_calls(
     waiting: WaitingCalls, table: Availability, plans: Mapping[str, Plan], now: float
 ) -> Needed:
     """Return how many executors the calls can use that wait or run."""
-    parts = [0.0, 0.0]
-    for (is_dag, name), number in waiting.number.items():
+    parts = defaultdict[str, float](float)
+    for (is_dag, name, kind), number in waiting.number.items():
         if not is_dag:
-            parts[False] += number * _part(table.run_us.get(name, LONG_US))
+            parts[kind] += number * _part(table.run_us.get(name, LONG_US))
         elif name in plans:
-            for gpu, part in enumerate(_parts_of_dag(plans[name], table.run_us)):
-                parts[gpu] += number * part
-    needed = []
-    for gpu in (False, True):
-        executors = table.reporting[gpu].items
+            for each, part in _parts_of_dag(plans[name], table.run_us).items():
+                parts[each] += number * part
+    needed = {}
+    for kind in {*parts, *table.reporting}:
+        executors = table.reporting[kind].items
         running = math.fsum(_running(executor, now) for executor in executors)
         busy = sum(bool(e.runs or e.others or e.least_depth) for e in executors)
         is_used = any(now - executor.sent_at < USED_S for executor in executors)
         # Rounded, because sums of parts are a little wrong.
-        needed.append(max(math.ceil(round(parts[gpu] + running, 6)), busy, is_used))
-    return needed[False], needed[True]
+        if number := max(math.ceil(round(parts[kind] + running, 6)), busy, int(is_used)):
+            needed[kind] = number
+    return needed
 
 
 def _part(run_us: float) -> float:
@@ -68,24 +76,24 @@ def _running(executor: Executor, now: float) -> float:
     return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0
 
 
-def _parts_of_dag(plan: Plan, run_us: Mapping[str, int]) -> tuple[float, float]:
+def _parts_of_dag(plan: Plan, run_us: Mapping[str, int]) -> dict[str, float]:
     """Return the same for a call of a DAG: for the functions that can run side by side."""
     if plan.is_chain:
         part = _part(sum(run_us.get(name, LONG_US) for name in plan.names))
-        return (0.0, part) if plan.functions[0].gpu else (part, 0.0)
-    most = [0.0, 0.0]
+        return {plan.kinds[0]: part}
+    most = dict.fromkeys(plan.kinds, 0.0)
     for step in plan.steps:
-        for gpu in (False, True):
+        for kind in plan.kinds:
             functions = [plan.functions[position] for position in step]
-            parts = [_part(run_us.get(each.name, LONG_US)) for each in functions if each.gpu is gpu]
-            most[gpu] = max(most[gpu], math.fsum(parts))
-    return most[False], most[True]
+            parts = [_part(run_us.get(each.name, LONG_US)) for each in functions if each.kind == kind]
+            most[kind] = max(most[kind], math.fsum(parts))
+    return most
 
 
 class Placed(NamedTuple):
     """An executor for which Ray chooses the node."""
 
-    gpu: bool = False
+    kind: str = CPU
     node: str = ""
     """Empty while Ray has no room for it, or while it starts."""
     idle_s: float = 0.0
@@ -105,8 +113,8 @@ class Change(NamedTuple):
 class Scaling:
     """For the executors of one kind. `idle_timeout_s`: 0 if they stay for ever."""
 
-    def __init__(self, gpu: bool, idle_timeout_s: float) -> None:
-        self._gpu = gpu
+    def __init__(self, kind: str, idle_timeout_s: float) -> None:
+        self._kind = kind
         self._idle_timeout_s = idle_timeout_s
         self._needed_at: list[float] | None = None
         """For each number of executors, when more than that many were needed last. It never increases."""
@@ -119,10 +127,11 @@ class Scaling:
         *,
         least: int = 0,
         most: float = math.inf,
+        makes_room: bool = False,
     ) -> Change:
         """Return what to do if `needed` executors can be used now, between `least` and `most`. `executors`
-        are all that Ray places, by name."""
-        own = {name: e for name, e in executors.items() if e.gpu is self._gpu and not e.is_leaving}
+        are all that Ray places, by name. For `makes_room` see rule 4."""
+        own = {name: e for name, e in executors.items() if e.kind == self._kind and not e.is_leaving}
         if self._needed_at is None:  # after a restart nobody knows since when they are idle
             self._needed_at = [now] * len(own)
         wanted = int(min(max(needed, least), most))
@@ -132,9 +141,9 @@ class Scaling:
         surplus = len(own) - self._needed_within(SETTLE_S, now)
         withdraw = tuple(starting[len(starting) - min(surplus, len(starting)) :]) if surplus > 0 else ()
         there = len(own) - len(starting)
-        staying = self._needed_within(self._idle_timeout_s, now)
+        staying = self._needed_within(SETTLE_S if makes_room else self._idle_timeout_s, now)
         leave: tuple[str, ...] = ()
-        if self._idle_timeout_s and there > staying:
+        if (self._idle_timeout_s or makes_room) and there > staying:
             leave = self._longest_idle(own, executors)[: there - staying]
         return Change(wanted, max(0, missing), withdraw, leave)
 

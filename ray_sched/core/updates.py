@@ -29,6 +29,8 @@ class Update:
     """In a snapshot: when functions were last registered, in microseconds of Unix time."""
     pins: tuple[Pin, ...] = ()
     """The functions of a new DAG, whose executors may not have reported them yet."""
+    kinds: dict[str, str] = field(default_factory=dict)
+    """All functions that were registered with a kind of executor, and that kind."""
 
 
 class Publisher:
@@ -38,6 +40,8 @@ class Publisher:
         self._dags: dict[str, bytes] = {}
         self._functions: dict[str, int] = {}
         self._changes: dict[str, bytes | None] = {}
+        self.kinds: dict[str, str] = {}
+        """As `Update.kinds`. It is replaced, and never changed."""
 
     def set_dag(self, name: str, dag: bytes | None) -> None:
         """Add or replace a serialized DAG, or delete it with None."""
@@ -54,11 +58,11 @@ class Publisher:
     def next_update(self, pins: tuple[Pin, ...] = ()) -> Update:
         self._number += 1
         changes, self._changes = self._changes, {}
-        return Update(self._epoch, self._number, False, changes, pins=pins)
+        return Update(self._epoch, self._number, False, changes, pins=pins, kinds=self.kinds)
 
     def snapshot(self) -> Update:
         """Return everything. The next update continues from it."""
-        return Update(self._epoch, self._number, True, {**self._dags}, {**self._functions})
+        return Update(self._epoch, self._number, True, {**self._dags}, {**self._functions}, kinds=self.kinds)
 
 
 class UpdateOutcome(enum.Enum):

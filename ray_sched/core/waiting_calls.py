@@ -5,8 +5,8 @@
 3. Clients take turns, and so do the functions and DAGs of each client. So many calls of one do not hold up
    others.
 
-One-shot calls, DAGs and DAGs that start on a GPU have a queue each. If several can go on, the one with the
-deepest call is next, then the one with the oldest (`dispatch.py`).
+Each kind of executor has a lane, with a queue for one-shot calls and one for DAGs. If both can go on, the one
+with the deepest call is next, then the one with the oldest (`dispatch.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.destination import Plain
 from ray_sched.core.programs import first_id, is_program, program_of
 from ray_sched.errors import QueueFullError
+from ray_sched.wire.kinds import CPU
 
 LOW_PRIORITY_TURN: Final = 8
 
@@ -38,6 +39,8 @@ class WaitingCall(NamedTuple):
     client: bytes | str = b""
     depth: int = 0
     priority: int = 0
+    kind: str = CPU
+    """The kind of executor for a one-shot call. A DAG may be replaced by one for other kinds."""
 
 
 Turns = OrderedDict[tuple[bytes | str, str], deque[WaitingCall]]
@@ -47,7 +50,8 @@ Turns = OrderedDict[tuple[bytes | str, str], deque[WaitingCall]]
 class CallQueue:
     """The waiting calls that the same executors can run."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
         self._calls: dict[int, dict[int, Turns]] = {}
         """By depth and priority."""
         self.deepest = -1
@@ -102,16 +106,28 @@ class CallQueue:
         return min(oldest, key=oldest.__getitem__)
 
 
+class Lane(NamedTuple):
+    """The calls that wait for a kind of executor."""
+
+    one_shot: CallQueue
+    dags: CallQueue
+
+
+class _Lanes(dict[str, Lane]):
+    def __missing__(self, kind: str) -> Lane:
+        return self.setdefault(kind, Lane(CallQueue(kind), CallQueue(kind)))
+
+
 class WaitingCalls:
-    """Three queues: for one-shot calls, for DAG calls, and for DAG calls that start on a GPU executor."""
+    """The calls of all lanes."""
 
     def __init__(self, max_calls: int, max_bytes: int) -> None:
         self._max_calls = max_calls
         self._max_bytes = max_bytes
-        self.one_shot, self.dags, self.gpu = self.queues = CallQueue(), CallQueue(), CallQueue()
+        self.lanes = _Lanes()
         self.count = 0
-        self.number: Counter[tuple[bool, str]] = Counter()
-        """The same for each DAG (True, name) and each function (False, name) that has waiting calls."""
+        self.number: Counter[tuple[bool, str, str]] = Counter()
+        """The same by `is_dag`, `name` and `kind`."""
         self.bytes = 0
         self.unsaved: list[WaitingCall] = []
         """New calls. Whoever writes them to a file clears this list."""
@@ -123,6 +139,10 @@ class WaitingCalls:
     def __iter__(self) -> Iterator[WaitingCall]:
         for queue in self.queues:
             yield from (call for call in queue if call.number not in self._cancelled)
+
+    @property
+    def queues(self) -> list[CallQueue]:
+        return [queue for lane in self.lanes.values() for queue in lane]
 
     def add(self, queue: CallQueue, call: WaitingCall) -> None:
         """Add a new call. Raises QueueFullError, but never for a nested call, which blocks an executor."""
@@ -140,7 +160,7 @@ class WaitingCalls:
         """Add a call that was accepted before, also if the queue is full."""
         queue.add(call)
         self.count += 1
-        self.number[call.is_dag, call.name] += 1
+        self.number[call.is_dag, call.name, call.kind] += 1
         self.bytes += len(call.body)
         if call.to[-1]:
             self._by_id[first_id(call.to[0])] = call
@@ -170,9 +190,9 @@ class WaitingCalls:
 
     def _removed(self, call: WaitingCall) -> None:
         self.count -= 1
-        self.number[call.is_dag, call.name] -= 1
-        if not self.number[call.is_dag, call.name]:
-            del self.number[call.is_dag, call.name]
+        self.number[call.is_dag, call.name, call.kind] -= 1
+        if not self.number[call.is_dag, call.name, call.kind]:
+            del self.number[call.is_dag, call.name, call.kind]
         self.bytes -= len(call.body)
         self._by_id.pop(first_id(call.to[0]), None)
 

@@ -22,6 +22,7 @@ from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.core.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor import child_processes, memory_guard
 from ray_sched.executor.server import ExecutorServer
+from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 
 logger = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ class ExecutorActor:
     CONCURRENCY_GROUPS: Final = {"watch": 16}
     """The Policy of each group always has a call waiting here. It fails when this actor dies."""
 
-    def __init__(self, config: Config, tid: int, gpu: bool = False, ip: str = "") -> None:
+    def __init__(self, config: Config, tid: int, kind: str = CPU, ip: str = "") -> None:
         self._config = config
         self._started_at = time.time()
         self._ending = threading.Event()
@@ -46,7 +47,7 @@ class ExecutorActor:
         self._server = ExecutorServer(
             config,
             tid,
-            gpu=gpu,
+            kind=kind,
             ip=ip,
             on_stuck=exit_for_restart,
             on_departed=self._leave,
@@ -77,7 +78,7 @@ class ExecutorActor:
         self._ending.wait(seconds)
         server, node = self._server, ray.get_runtime_context().get_node_id()
         idle_s = server.idle_s if self._has_begun else 0.0
-        return ExecutorInfo((server.ip, server.tid), node, os.getpid(), server.gpu, idle_s)
+        return ExecutorInfo((server.ip, server.tid), node, os.getpid(), server.kind, idle_s)
 
     def ready(self) -> dict[str, Any]:
         """Return the executor's role, address and type."""
@@ -85,7 +86,7 @@ class ExecutorActor:
         return {
             "role": executor_role(server.ip, server.tid),
             "address": f"{server.ip}:{server.tid}",
-            "type": "gpu" if server.gpu else "cpu",
+            "type": server.kind,
         }
 
     def status(self) -> dict[str, Any]:

@@ -112,7 +112,7 @@ class Parts:
     """
 
     def __init__(
-        self, config: Config, ip: str, tid: int, gpu: bool, history: History, owns_process: bool
+        self, config: Config, ip: str, tid: int, kind: str, history: History, owns_process: bool
     ) -> None:
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")
@@ -169,7 +169,7 @@ class Parts:
             self.why_previous_ended = memory_guard.register(self._guarded_path)
         self._numbers = itertools.count(max(self.previous_calls, default=0) + 1)
         self.reports = Reports(
-            config, ip, tid, gpu, time.monotonic(), self.load, keys, replaces_process=self.journal.was_there
+            config, ip, tid, kind, time.monotonic(), self.load, keys, replaces_process=self.journal.was_there
         )
         self.outbox = Outbox(self._context, connections, keys)
         write_timeout_s = config.kvs.timeout_s * (constants.kvs_retries + 1)

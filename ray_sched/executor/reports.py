@@ -22,6 +22,7 @@ from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire import kinds
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import PushSockets
@@ -59,7 +60,7 @@ class Reports:
         config: Config,
         ip: str,
         tid: int,
-        gpu: bool,
+        kind: str,
         now: float,
         load: ExecutorLoad,
         keys: Keys | None = None,
@@ -81,7 +82,8 @@ class Reports:
         self._has_mgmt = bool(config.mgmt)
         self._ip = ip
         self._tid = tid
-        self._type = internal.GPU if gpu else internal.CPU
+        self._type = internal.GPU if kind == kinds.GPU else internal.CPU
+        self._kind = "" if kind in kinds.BUILT_IN else kind
         self._schedulers = [tcp(ip, STATUS) for ip in config.scheduler_ips]
         self._state: tuple[object, ...] = ()
         """What the last status contained besides the load."""
@@ -170,6 +172,7 @@ class Reports:
                 utilization=utilization,
                 running=self.running,
                 type=self._type,
+                kind=self._kind,
                 process=self._process,
                 reconnections=self.reconnections,
                 has_load=True,

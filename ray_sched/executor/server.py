@@ -28,6 +28,7 @@ from ray_sched.executor.io_thread import IoThread
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.run_thread import RunThread
 from ray_sched.observe.logs import entry_logger
+from ray_sched.wire.kinds import CPU
 
 logger = logging.getLogger(__name__)
 
@@ -41,8 +42,7 @@ class ExecutorServer:
         on_departed: Called in the run thread when a departing executor has finished. `stop` is still
             necessary.
         owns_process: Whether programs may change the process's modules, paths and working directory.
-        Otherwise
-            functions use those of this process.
+            Otherwise functions use those of this process.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class ExecutorServer:
         config: Config,
         tid: int,
         *,
-        gpu: bool = False,
+        kind: str = CPU,
         ip: str | None = None,
         on_stuck: Callable[[], None] = lambda: os._exit(1),
         on_departed: Callable[[], None] = lambda: None,
@@ -58,7 +58,7 @@ class ExecutorServer:
     ) -> None:
         self.ip = ip or config.host
         self.tid = tid
-        self.gpu = gpu
+        self.kind = kind
         self.history = History(config.constants.remembered)
         self.history.on_entry = entry_logger(logger, logging.DEBUG)
         self._config = config
@@ -73,7 +73,7 @@ class ExecutorServer:
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
         self._parts = parts = Parts(
-            self._config, self.ip, self.tid, self.gpu, self.history, self._owns_process
+            self._config, self.ip, self.tid, self.kind, self.history, self._owns_process
         )
         self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
@@ -89,7 +89,7 @@ class ExecutorServer:
         return {
             "ip": self.ip,
             "tid": self.tid,
-            "type": "gpu" if self.gpu else "cpu",
+            "type": self.kind,
             "functions": list(parts.reports.functions),
             "utilization": parts.reports.last_utilization,
             "running": parts.reports.running,

@@ -12,6 +12,7 @@ from ray_sched.core.call_states import CallState
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
+from ray_sched.wire import kinds
 
 MAX_QUEUED_SHOWN: Final = 100
 
@@ -72,9 +73,9 @@ def trace(
     ]
     if queued:
         queued += [
-            f"executors with a {kind}: {of_kind.wanted} wanted, {of_kind.there} there, {of_kind.starting} "
-            f"starting ({of_kind.why or of_kind.to_add})"
-            for kind, of_kind in zip(("CPU", "GPU"), supply, strict=True)
+            f"{kinds.label(kind)} executors: {of_kind.wanted} wanted, {of_kind.there} there, "
+            f"{of_kind.starting} starting ({of_kind.why or of_kind.to_add})"
+            for kind, of_kind in supply.items()
             if of_kind.wanted > of_kind.there
         ]
     events = [*decisions.about(name, policy, table), *requests.about(name)]

@@ -31,13 +31,12 @@ from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2
+from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
 from ray_sched.wire.ports import check_executor_address
 
 log = logging.getLogger(__name__)
 
-GPU: Final = internal_pb2.GPU
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
 
@@ -63,9 +62,9 @@ class ExecutorUpdates:
 
     def on_status(self, body: bytes, now: float) -> None:
         message = parse(internal_pb2.ThreadStatus, body)
-        address, is_gpu = (message.ip, message.tid), message.type == GPU
+        address, kind = (message.ip, message.tid), kinds.of_status(message)
         if self._table.on_unchanged_status(
-            address, message.functions, message.utilization, message.running, is_gpu, message.process, now
+            address, message.functions, message.utilization, message.running, kind, message.process, now
         ):
             if message.reconnections:
                 self._lost.reconnected(address, message.reconnections, now)
@@ -88,6 +87,8 @@ class ExecutorUpdates:
             check_executor_address(ip, tid)
             if (known := len(self._table.executors)) >= self._config.constants.max_executors:
                 raise NoResourcesError(f"{known} executors are known, which is the limit")
+        if message.kind and message.kind not in self._config.kinds:
+            raise BadMessageError(kinds.unknown(message.kind, self._config.kinds))
         if len(listed) > MAX_FUNCTIONS:
             raise BadMessageError(f"a status that names {len(listed)} functions")
         functions = tuple(listed)
@@ -96,7 +97,7 @@ class ExecutorUpdates:
         if not 0.0 <= utilization <= 1.0:
             utilization = 1.0 if utilization > 1.0 else 0.0  # NaN becomes 0
         return Status(
-            ip, tid, functions, utilization, message.running, message.type == GPU, message.process,
+            ip, tid, functions, utilization, message.running, kinds.of_status(message), message.process,
             message.reconnections,
         )  # fmt: skip
 
@@ -131,7 +132,9 @@ class ExecutorUpdates:
         Ours report while a function runs, so their calls are lost. Those of the original Cloudburst do not,
         so they get more time to finish their calls.
         """
-        reporting = {executor.address for executors in self._table.reporting for executor in executors}
+        reporting = {
+            executor.address for executors in self._table.reporting.values() for executor in executors
+        }
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d is silent and counts as gone", *address)
             if address in reporting:
@@ -244,7 +247,7 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "address": executor.name,
         "ip": executor.ip,
         "tid": executor.tid,
-        "type": "GPU" if executor.gpu else "CPU",
+        "type": kinds.label(executor.kind),
         "functions": sorted(executor.functions),
         "free": executor.free or executor.has_room,
         "overloaded": executor.overloaded,

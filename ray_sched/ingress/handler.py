@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from ray_sched.cluster.call_trace import ActorTrace
-from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, SupplyOfKind
+from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.arrivals import Arrivals
 from ray_sched.core.dags import Plan, plan_of
@@ -73,7 +73,7 @@ class IngressCore(ExecutorUpdates):
         """When the last function was registered, in microseconds of Unix time."""
         self._is_work_reported = False
         """Whether the Policy knows that there are calls."""
-        self._supply: Supply = (SupplyOfKind(), SupplyOfKind())
+        self._supply: Supply = {}
         self._requests = Ring(config.constants.remembered)
         """History of the requests that the Scheduler got."""
         self._requests.on_entry = entry_logger(log, logging.DEBUG)
@@ -112,9 +112,10 @@ class IngressCore(ExecutorUpdates):
             refuses_when_overloaded=config.policy.overload == "refuse",
             first_number=max(self._unsent, default=0) + 1,
             ingress=rng.getrandbits(32),
+            known_kinds=tuple(config.kinds),
         )
-        if config.ray_address:  # until the Policy says more
-            self._dispatcher.to_add = "", ""
+        for kind in config.kinds if config.ray_address else config.executor.kinds:
+            self._dispatcher.to_add[kind] = ""  # until the Policy says more
         self._once = CallsOnce(self._dispatcher, self.out)
 
     @property
@@ -165,15 +166,14 @@ class IngressCore(ExecutorUpdates):
         """Tell the Policy how many executors the calls can use, for as long as there are calls."""
         waiting = self._dispatcher.waiting
         needed = needed_by_calls(waiting, self._table, self._plans, now)
-        if any(needed) or self._is_work_reported:
-            dags = frozenset(name for is_dag, name in waiting.number if is_dag)
-            self._events.add(CallsWaiting(dags, needed), urgent=not self._is_work_reported)
-            self._is_work_reported = any(needed)
+        if needed or self._is_work_reported:
+            self._events.add(CallsWaiting(needed), urgent=not self._is_work_reported)
+            self._is_work_reported = bool(needed)
 
     def on_supply(self, supply: Supply) -> None:
         """The Policy says how many executors there are, and whether further ones may start."""
         self._supply = supply
-        self._dispatcher.to_add = supply[False].to_add, supply[True].to_add
+        self._dispatcher.to_add = to_add_of(supply)
 
     # --- new calls ---
 
@@ -185,7 +185,7 @@ class IngressCore(ExecutorUpdates):
             check_response_address(call.reply_to)
         if call.cancel:
             return self._cancel(call, now)
-        if not self._knows_executors:
+        if not self._knows_dags or not self._knows_executors:
             self._defer(ports.FUNCTION_CALL, body, peer, now)
             return None
         if call.once:
@@ -228,7 +228,7 @@ class IngressCore(ExecutorUpdates):
     def on_queued_call(self, body: bytes, now: float) -> None:
         """A one-shot call on a port without replies."""
         call = parse(cb.FunctionCall, body)
-        if not self._knows_executors:
+        if not self._knows_dags or not self._knows_executors:
             self._defer(ports.CALL_QUEUE, body, None, now)
             return
         self.counts["queued_calls"] += 1
@@ -456,6 +456,7 @@ class IngressCore(ExecutorUpdates):
                 self._arrivals.forget_dag(name)
             else:
                 self._plans[name] = plan_of(parse(cb.Dag, dag))
+        self._dispatcher.function_kinds = update.kinds
         for pin in update.pins:
             self._table.pinned(pin.address, pin.function, now)
         for name, registered_us in update.functions.items():

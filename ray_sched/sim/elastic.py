@@ -16,6 +16,7 @@ from ray_sched.core.scaling import Placed, Scaling
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.executor import SimulatedExecutor
 from ray_sched.sim.group import SimulatedGroup
+from ray_sched.wire.kinds import CPU
 
 PERIOD_S: Final = 1.0
 EXECUTOR_START_S: Final = 1.5
@@ -51,7 +52,7 @@ class ElasticNodes:
         self._clock = clock
         self._node_start_s = node_start_s
         self._limits = config.executor
-        self._scaling = Scaling(False, config.executor.idle_timeout_s)
+        self._scaling = Scaling(CPU, config.executor.idle_timeout_s)
         self._pending = 0
         """Executors for which no node has room."""
         self._nodes: dict[str, float] = {}

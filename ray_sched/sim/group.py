@@ -23,6 +23,7 @@ from ray_sched.errors import RaySchedError, RefusedError
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
+from ray_sched.wire.kinds import CPU
 
 Call = cb.FunctionCall | cb.DagCall
 
@@ -71,11 +72,11 @@ class SimulatedGroup:
 
     def needed(self) -> int:
         """Return how many executors the calls can use."""
-        return needed_by_calls(self._dispatcher.waiting, self.table, self._plans, self._clock.now)[False]
+        return needed_by_calls(self._dispatcher.waiting, self.table, self._plans, self._clock.now).get(CPU, 0)
 
     def expect_executors(self) -> None:
         """Let calls wait while no executor runs: one will start."""
-        self._dispatcher.to_add = "", ""
+        self._dispatcher.to_add[CPU] = ""
 
     def dispatch(self, call: Call) -> Dispatched | None:
         """Send a call to executors, or queue it. Returns None if it is refused."""

@@ -70,18 +70,20 @@ WAITING: Cancel
 RUNNING: Cancel
 
 class Function(_message.Message):
-    __slots__ = ("name", "body", "expires", "signature", "program")
+    __slots__ = ("name", "body", "expires", "signature", "program", "kind")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     name: str
     body: bytes
     expires: bool
     signature: str
     program: str
-    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ...) -> None: ...
+    kind: str
+    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class RemoteError(_message.Message):
     __slots__ = ("cause", "pickled", "traceback", "function")
@@ -154,7 +156,7 @@ class Arguments(_message.Message):
     def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
-    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "number", "depth", "code", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning")
+    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "number", "depth", "code", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -176,6 +178,7 @@ class FunctionCall(_message.Message):
     AS_JSON_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     MEANING_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     name: str
     request_id: int
     arguments: Arguments
@@ -197,23 +200,26 @@ class FunctionCall(_message.Message):
     as_json: bool
     traceparent: str
     meaning: str
-    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ...) -> None: ...
+    kind: str
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas")
     class FunctionReference(_message.Message):
-        __slots__ = ("name", "type", "invalid_results", "gpu", "batching")
+        __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind")
         NAME_FIELD_NUMBER: _ClassVar[int]
         TYPE_FIELD_NUMBER: _ClassVar[int]
         INVALID_RESULTS_FIELD_NUMBER: _ClassVar[int]
         GPU_FIELD_NUMBER: _ClassVar[int]
         BATCHING_FIELD_NUMBER: _ClassVar[int]
+        KIND_FIELD_NUMBER: _ClassVar[int]
         name: str
         type: ExecutionType
         invalid_results: _containers.RepeatedScalarFieldContainer[bytes]
         gpu: bool
         batching: bool
-        def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExecutionType, str]] = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., gpu: bool = ..., batching: bool = ...) -> None: ...
+        kind: str
+        def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExecutionType, str]] = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., gpu: bool = ..., batching: bool = ..., kind: _Optional[str] = ...) -> None: ...
     class Link(_message.Message):
         __slots__ = ("source", "sink")
         SOURCE_FIELD_NUMBER: _ClassVar[int]

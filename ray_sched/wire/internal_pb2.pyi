@@ -14,7 +14,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -30,6 +30,7 @@ class ThreadStatus(_message.Message):
     RUN_TIMES_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
     DONE_S_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -45,7 +46,8 @@ class ThreadStatus(_message.Message):
     run_times: _containers.RepeatedCompositeFieldContainer[RunTime]
     busy: float
     done_s: float
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ...) -> None: ...
+    kind: str
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds")

@@ -62,9 +62,9 @@ class Ingress(StandIn):
 
 
 class Executor(StandIn):
-    def __init__(self, config: Config, tid: int, gpu: bool, ip: str) -> None:
+    def __init__(self, config: Config, tid: int, kind: str, ip: str) -> None:
         super().__init__(config)
-        self.role = f"executor {tid}{' gpu' if gpu else ''}"
+        self.role = f"executor {tid}{' gpu' if kind == 'gpu' else ''}"
 
 
 class Policy(StandIn):

@@ -17,10 +17,10 @@ def check_table(table: ExecutorTable) -> None:
         assert executor.left_us == sum(executor.runs)
         for function in executor.functions:
             assert executor in table.functions[function]
-        for gpu in (False, True):
-            assert (executor in table.free[gpu]) == (executor.free and executor.gpu == gpu)
-            assert (executor in table.room[gpu]) == (executor.has_room and executor.gpu == gpu)
-            assert (executor in table.reporting[gpu]) == (executor.reports and executor.gpu == gpu)
+        for kind in ("cpu", "gpu"):
+            assert (executor in table.free[kind]) == (executor.free and executor.kind == kind)
+            assert (executor in table.room[kind]) == (executor.has_room and executor.kind == kind)
+            assert (executor in table.reporting[kind]) == (executor.reports and executor.kind == kind)
     for pool in [*table.functions.values(), *table.free, *table.room]:
         for executor in pool:
             assert table.executors.get(executor.address) is executor

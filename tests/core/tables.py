@@ -37,7 +37,7 @@ def holders(t: ExecutorTable, function: str) -> set[Address]:
 
 
 def free(t: ExecutorTable, gpu: bool = False) -> set[Address]:
-    return {e.address for e in t.free[gpu]}
+    return {e.address for e in t.free["gpu" if gpu else "cpu"]}
 
 
 class Scheduler:

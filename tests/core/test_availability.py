@@ -24,9 +24,9 @@ def test_an_executor_with_functions_is_free_only_in_local_mode(local: bool) -> N
 
 def test_gpu_executors_are_free_for_gpu_functions_only() -> None:
     t = table()
-    t.on_status(status(A, gpu=True), 0.0)
+    t.on_status(status(A, kind="gpu"), 0.0)
     assert (free(t), free(t, gpu=True)) == (set(), {A})
-    t.on_status(status(A, gpu=False), 1.0)
+    t.on_status(status(A, kind="cpu"), 1.0)
     assert (free(t), free(t, gpu=True)) == ({A}, set())
 
 
@@ -125,7 +125,7 @@ def reporting(*addresses: Address) -> ExecutorTable:
 
 def with_room(t: ExecutorTable) -> set[Address]:
     check_table(t)
-    return {e.address for e in t.room[False]}
+    return {e.address for e in t.room["cpu"]}
 
 
 def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> None:

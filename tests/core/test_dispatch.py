@@ -42,7 +42,7 @@ def test_new_ids_are_random_uuids() -> None:
     assert {uuid.UUID(id).version for id in ids} == {4}
 
 
-@pytest.mark.parametrize("known", [Status("10.0.0.1", 1, ("g",)), Status("10.0.0.1", 1, gpu=True), None])
+@pytest.mark.parametrize("known", [Status("10.0.0.1", 1, ("g",)), Status("10.0.0.1", 1, kind="gpu"), None])
 def test_a_one_shot_call_is_refused_if_no_executor_could_ever_run_it(known: Status | None) -> None:
     s = Setting(local=False)
     if known is not None:

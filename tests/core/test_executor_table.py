@@ -161,7 +161,7 @@ def repeat(t: ExecutorTable, address: Address, function: str, now: float) -> obj
     if known is None:
         return None
     utilization = 0.9 if function == "f" else 0.0
-    again = Status(*address, tuple(known.functions), utilization, gpu=known.gpu, process=known.process)
+    again = Status(*address, tuple(known.functions), utilization, kind=known.kind, process=known.process)
     return t.on_status(again, now)
 
 
@@ -192,7 +192,7 @@ STATUSES = st.builds(
     st.lists(FUNCTIONS, max_size=2),
     utilization=st.sampled_from([0.0, 0.9]),
     running=st.sampled_from([True, True, True, False]),
-    gpu=st.booleans(),
+    kind=st.sampled_from(["cpu", "gpu"]),
     process=st.sampled_from([0, 0, 1, 2]),
 )
 

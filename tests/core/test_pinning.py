@@ -46,9 +46,9 @@ class Cluster:
             self.status(address)
 
     def status(
-        self, address: Address, *functions: str, gpu: bool = False, running: bool = True
+        self, address: Address, *functions: str, kind: str = "cpu", running: bool = True
     ) -> list[Effect]:
-        self.table.on_status(Status(*address, functions, running=running, gpu=gpu), self.now)
+        self.table.on_status(Status(*address, functions, running=running, kind=kind), self.now)
         if not running:
             return self.pinning.on_gone(address, self.now)
         return self.pinning.on_status(address, functions, self.now)
@@ -66,7 +66,7 @@ class Cluster:
         executor = self.table.executors[pin_in_flight.address]
         functions = executor.functions | ({pin_in_flight.function} if success else set())
         effects = self.pinning.on_answer(success, "", self.now)
-        return effects + self.status(executor.address, *functions, gpu=executor.gpu)
+        return effects + self.status(executor.address, *functions, kind=executor.kind)
 
     def reconcile(self, *creating: str, **dags: str) -> list[Effect]:
         """The Scheduler lists its DAGs, each with one function."""
@@ -363,29 +363,29 @@ def test_our_executors_have_room_for_a_function_once_for_each_dag() -> None:
 def test_a_new_dag_waits_for_executors_that_may_come_and_takes_none_before_all_fit() -> None:
     c = Cluster(A)
     c.pinning.on_actor(A)
-    c.pinning.to_add = "", "add executors"
+    c.pinning.to_add["cpu"] = ""
     assert c.create("dag", "f", "g") == [] == c.later(5.0)
-    assert c.pinning.needed() == (2, 0) and not c.pinning.holders()
+    assert c.pinning.needed() == {"cpu": 2} and not c.pinning.holders()
     c.pinning.on_actor(B)
     pins = [effect for effect in c.status(B) if isinstance(effect, SendPin)]
     assert {pin.address for pin in pins} == {A, B}
     assert finished([effect for pin in pins for effect in c.answer(True, pin)]).pins
-    assert c.pinning.needed() == (2, 0) and c.pinning.holders() == {A, B}
-    assert "no free GPU executor" in finished(c.create("other", PinRequest("h", gpu=True))).reason
+    assert c.pinning.needed() == {"cpu": 2} and c.pinning.holders() == {A, B}
+    assert "no free GPU executor" in finished(c.create("other", PinRequest("h", kind="gpu"))).reason
 
 
 def test_executors_with_functions_of_another_scheduler_do_not_count_as_room() -> None:
     c = Cluster(A)
-    c.pinning.to_add = "", ""
+    c.pinning.to_add["cpu"] = ""
     c.status(B, "of another scheduler")
-    assert c.pinning.needed() == (0, 0)
+    assert c.pinning.needed() == {}
     c.create("dag", "f", "g")
-    assert c.pinning.needed() == (3, 0)
+    assert c.pinning.needed() == {"cpu": 3}
 
 
 def test_a_new_dag_does_not_wait_if_an_executor_rejects_its_function_or_does_not_answer() -> None:
     c = Cluster(A)
-    c.pinning.to_add = "", ""
+    c.pinning.to_add["cpu"] = ""
     for end in (lambda: c.answer(False), lambda: c.later(TIMEOUT_S)):
         c.create("dag", "f")
         assert finished(end()).reason
@@ -404,10 +404,10 @@ def test_an_executor_that_loads_one_function_after_the_other_has_time_for_each()
 
 def test_where_executors_hold_any_number_of_functions_only_new_dags_need_one() -> None:
     c = Cluster(local=True, capacity=0)
-    c.pinning.to_add = "", "add executors"
-    assert c.create("dag", "f", "g") == [] and c.pinning.needed() == (1, 0)
+    c.pinning.to_add["cpu"] = ""
+    assert c.create("dag", "f", "g") == [] and c.pinning.needed() == {"cpu": 1}
     first, second = c.status(A)
     assert isinstance(first, SendPin) and isinstance(second, SendPin)
     assert not c.answer(True, first)
     assert finished(c.answer(True, second)).pins
-    assert c.pinning.needed() == (0, 0) and not c.pinning.holders()
+    assert c.pinning.needed() == {} and not c.pinning.holders()

@@ -23,12 +23,13 @@ def scheduler(**run_us: int) -> Scheduler:
     found = Scheduler(dag("chain", "a->b"), dag("fork", "a->b->d", "a->c->d", gpu="c"))
     for name, microseconds in run_us.items():
         found.table.set_run_time(name, microseconds)
-    found.dispatcher.to_add = "", ""
+    found.dispatcher.to_add.update(cpu="", gpu="")
     return found
 
 
 def needed(given: Scheduler, now: float = 1000.0) -> tuple[int, int]:
-    return needed_by_calls(given.dispatcher.waiting, given.table, given.plans, now)
+    found = needed_by_calls(given.dispatcher.waiting, given.table, given.plans, now)
+    return found.get("cpu", 0), found.get("gpu", 0)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +87,7 @@ class Fleet:
     """Ray places up to `room` executors, two on each node."""
 
     def __init__(self, room: float = math.inf, idle_timeout_s: float = IDLE_S) -> None:
-        self.scaling = Scaling(False, idle_timeout_s)
+        self.scaling = Scaling("cpu", idle_timeout_s)
         self.room = room
         self.now = 100.0
         self.executors: dict[str, Placed] = {}

@@ -42,8 +42,8 @@ class Group(Scheduler):
         for tid in range(executors):
             self.join(("10.0.0.1", tid))
 
-    def join(self, address: Address, *functions: str, gpu: bool = False) -> Executor:
-        self.table.on_status(Status(*address, functions, gpu=gpu), self.now)
+    def join(self, address: Address, *functions: str, kind: str = "cpu") -> Executor:
+        self.table.on_status(Status(*address, functions, kind=kind), self.now)
         self.received[address] = 0
         self.report(address)
         return self.table.executors[address]
@@ -170,7 +170,7 @@ def test_the_functions_of_branches_get_an_executor_each() -> None:
 def test_a_gpu_function_waits_for_a_gpu_executor() -> None:
     group = Group(1)
     assert group.call_dag(ON_GPU) == []
-    group.join(("10.0.0.1", 7), gpu=True)
+    group.join(("10.0.0.1", 7), kind="gpu")
     assert group.next()[1] == [7]
     assert group.call() == [0]
 
@@ -349,7 +349,7 @@ def test_a_dag_without_a_gpu_executor_for_one_function_occupies_no_other_executo
 
 def test_a_waiting_call_runs_if_its_dag_is_replaced_by_one_for_gpu_executors() -> None:
     group = Group(1)
-    group.join(("10.0.0.2", 0), gpu=True)
+    group.join(("10.0.0.2", 0), kind="gpu")
     for _ in range(3):
         group.call_dag(CHAIN)
     group.call_dag(ON_GPU)
@@ -389,8 +389,8 @@ def test_higher_priorities_come_first_but_every_eighth_call_has_a_lower_one() ->
         priority = 5 if number >= 10 else -number
         to = ("", "", "", False, "", False, "")
         call = WaitingCall(number, False, "f", "", b"", float(number), 0.0, to, priority=priority)
-        waiting.add(waiting.one_shot, call)
-    taken = [waiting.take(waiting.one_shot) for _ in range(100)]
+        waiting.add(waiting.lanes["cpu"].one_shot, call)
+    taken = [waiting.take(waiting.lanes["cpu"].one_shot) for _ in range(100)]
     numbers = [call.number for call in taken if call is not None]
     assert numbers[:7] == [10, 11, 12, 13, 14, 15, 16]
     assert numbers[7] == 0, "the oldest call with a lower priority"
@@ -401,11 +401,13 @@ def test_a_cancelled_call_is_not_taken() -> None:
     waiting = WaitingCalls(10, 2**30)
     for number in range(3):
         to = (f"id {number}", "", "", False, "", False, "tcp://127.0.0.1:1")
-        waiting.add(waiting.dags, WaitingCall(number, True, "d", f"id {number}", b"x", 0.0, 0.0, to))
+        waiting.add(
+            waiting.lanes["cpu"].dags, WaitingCall(number, True, "d", f"id {number}", b"x", 0.0, 0.0, to)
+        )
     assert [call.number for call in waiting.cancel("id 1")] == [1]
     assert waiting.cancel("id 1") == waiting.cancel("another") == []
     assert (waiting.count, waiting.bytes, [call.number for call in waiting]) == (2, 2, [0, 2])
-    taken = [waiting.take(waiting.dags) for _ in range(3)]
+    taken = [waiting.take(waiting.lanes["cpu"].dags) for _ in range(3)]
     assert [call and call.number for call in taken] == [0, None, 2]
 
 
@@ -414,7 +416,7 @@ def test_all_calls_of_a_program_are_cancelled_together() -> None:
     programs = "a" * 16, "b" * 16
     for number, id in enumerate([f"{program}-{call}" for call in ("1", "2.1") for program in programs]):
         to = (id, "", "", False, "", False, "tcp://127.0.0.1:1")
-        waiting.add(waiting.one_shot, WaitingCall(number, False, "f", id, b"", 0.0, 0.0, to))
+        waiting.add(waiting.lanes["cpu"].one_shot, WaitingCall(number, False, "f", id, b"", 0.0, 0.0, to))
     assert waiting.has(f"{programs[0]}-2")
     assert [call.number for call in waiting.cancel(programs[0])] == [0, 2]
     assert [call.number for call in waiting] == [1, 3]

@@ -39,7 +39,7 @@ def square(library, number):  # type: ignore[no-untyped-def]
 
 
 def test_an_executor_reports_its_start(bench: Bench) -> None:
-    bench.start(3, gpu=True)
+    bench.start(3, kind="gpu")
     (status,) = bench.statuses()
     assert status == internal.ThreadStatus(ip=bench.ip, tid=3, running=True, type=internal.GPU, has_load=True)
 

@@ -119,7 +119,9 @@ class SchedulerWorld:
         self._carry_out(self.pinning.on_status(executor, status.functions, self._now))
 
     def _status(self, executor: Address) -> Status:
-        return Status(*executor, tuple(self.functions[executor]), gpu=executor in self._gpus)
+        return Status(
+            *executor, tuple(self.functions[executor]), kind="gpu" if executor in self._gpus else "cpu"
+        )
 
     def _answer(self, pin: SendPin, accepts: bool, *, is_named: bool) -> None:
         held = self.functions[pin.address]
