@@ -98,7 +98,10 @@ def queue_calls(client: Client, history: History, what: str) -> None:
     last = client.call_dag("no such DAG", timeout_s=WAIT_S)
     assert isinstance(last.exception(WAIT_S), ray_sched.NoSuchDagError)
     # Accepted calls get a common reply, which comes a little later.
-    eventually(lambda: not client._connection._requests, "all calls have a reply")
+    # Other threads go on with requests of their own.
+    requests = client._connection._requests
+    own = {number for number, request in requests.copy().items() if request.what == "call DAG 'slow'"}
+    eventually(lambda: own.isdisjoint(requests.copy()), "all calls have a reply")
 
 
 def executors_of(group: Up) -> list[psutil.Process]:
