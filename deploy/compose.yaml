@@ -2,13 +2,13 @@
 #   docker compose -f deploy/compose.yaml up
 services:
   scheduler:
-    image: ray-sched:0.1.0
+    image: ray-sched:0.2.0
     build: {context: .., dockerfile: deploy/Dockerfile}
     init: true          # ends what functions leave behind
     shm_size: 1gb       # for large values
     volumes: ["store:/store"]
   client:
-    image: ray-sched:0.1.0
+    image: ray-sched:0.2.0
     depends_on: {scheduler: {condition: service_healthy}}
     environment: {RAY_SCHED_HOST: scheduler}
     volumes: ["../examples:/examples:ro"]

@@ -21,7 +21,7 @@ spec:
         securityContext: {fsGroup: 100}  # the image's user may write to the volume
         containers:
           - name: ray-head
-            image: REGISTRY/ray-sched:0.1.0
+            image: REGISTRY/ray-sched:0.2.0
             # KubeRay runs this, and then starts Ray in the same container. Only there can the group join Ray.
             command:
               - >-
@@ -53,7 +53,7 @@ spec:
         spec:
           containers:
             - name: ray-worker
-              image: REGISTRY/ray-sched:0.1.0
+              image: REGISTRY/ray-sched:0.2.0
               env: &worker
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
@@ -70,7 +70,7 @@ spec:
         spec:
           containers:
             - name: ray-worker
-              image: REGISTRY/ray-sched:0.1.0
+              image: REGISTRY/ray-sched:0.2.0
               env: *worker
               resources:
                 limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}

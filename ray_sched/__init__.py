@@ -2,7 +2,7 @@
 
     import ray_sched
 
-    with ray_sched.connect() as client:
+    with ray_sched.start() as client:
         assert client.submit(pow, 2, 10).result() == 1024
 
 `import ray_sched` loads neither Ray nor ZeroMQ: most names are imported when they are first used.
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from ray_sched.client.nesting import library as library
     from ray_sched.client.request_builders import Continuation as Continuation
     from ray_sched.client.request_builders import DagFunction as DagFunction
+    from ray_sched.client.streams import Stream as Stream
     from ray_sched.cluster.lookup import get_scheduler as get_scheduler
+    from ray_sched.cluster.own_group import start as start
     from ray_sched.config import Config as Config
     from ray_sched.reference import CloudburstReference as CloudburstReference
 
@@ -40,6 +42,8 @@ else:  # type checkers would accept any name
         "connect": "client.connecting",
         "get_scheduler": "cluster.lookup",
         "library": "client.nesting",
+        "start": "cluster.own_group",
+        "Stream": "client.streams",
     }
 
     def __getattr__(name: str) -> Any:

@@ -83,7 +83,12 @@ class Field:
         return _variable(self.name)
 
 
-def load(file: str | Path | None, environ: Mapping[str, str], flags: Mapping[str, tuple[str, Any]]) -> Config:
+def load(
+    file: str | Path | Mapping[str, Any] | None,
+    environ: Mapping[str, str],
+    flags: Mapping[str, tuple[str, Any]],
+    defaults: Config | None = None,
+) -> Config:
     """Return the configuration that all sources give together. Raises ConfigError.
 
     `flags` has the name and the value of a flag by its setting: `{"executor.count": ("--executors", 3)}`.
@@ -94,7 +99,9 @@ def load(file: str | Path | None, environ: Mapping[str, str], flags: Mapping[str
         if name not in known:
             raise _no_setting(flag, name, known)
         given[name] = value, flag
-    config = Config().replace(**{name: _converted(known[name], *item) for name, item in given.items()})
+    config = (defaults or Config()).replace(
+        **{name: _converted(known[name], *item) for name, item in given.items()}
+    )
     _check_together(config, given)
     return config
 
@@ -120,10 +127,10 @@ def _fields(tree: type[Any], prefix: str) -> Iterator[Field]:
             yield from _fields(types[field.name], f"{prefix}{field.name}.")
 
 
-def _from_file(file: str | Path | None, known: Mapping[str, Field]) -> _Given:
+def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, Field]) -> _Given:
     if file is None:
         return {}
-    content = read_yaml(Path(file))
+    content, file = (dict(file), "config") if isinstance(file, Mapping) else (read_yaml(Path(file)), file)
     if content is None:
         return {}
     if not isinstance(content, dict):

@@ -63,9 +63,11 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
     return dumps_by_name(obj, protocol, on_buffer)[0]
 
 
-def dumps_by_name(obj: Any, protocol: int, on_buffer: OnBuffer | None = None) -> tuple[bytes, bool]:
-    """Return an object's pickle, and whether it needs the program's modules."""
-    file = io.BytesIO()
+def dumps_by_name(
+    obj: Any, protocol: int, on_buffer: OnBuffer | None = None, file: Any = None
+) -> tuple[bytes, bool]:
+    """Return an object's pickle, and whether it needs the program's modules. `file` is like a `BytesIO`."""
+    file = file or io.BytesIO()
     pickler = _ByName(file, protocol, on_buffer)
     pickler.dump(obj)
     return file.getvalue(), pickler.needs_modules

@@ -217,9 +217,23 @@ def status(host: str | None, address: str | None, as_json: bool, watch: bool) ->
     help="Number of earlier lines to print.",
 )
 @_host
-def logs(host: str | None, follow: bool, last: int) -> None:
-    """Print the logs of a group, and what functions print."""
-    from ray_sched.cli import log_lines
+@click.argument("id", metavar="[ID]", required=False)
+def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
+    """Print the logs of a group, and what functions print.
+
+    With the ID of a call, print what this call has printed and logged.
+    """
+    from ray_sched.cli import group_status, log_lines
+
+    if id is not None:
+        if follow:
+            raise click.UsageError("--follow is for the logs of the whole group: leave out ID")
+        with group_status.attached(_load(host=host)) as group:
+            lines = group.prints(id)
+        if not lines:
+            _fail(f"call {id!r} has printed nothing that its executor remembers; see: ray-sched why {id}")
+        click.echo("\n".join(lines))
+        return
 
     for line in log_lines.read(_load(host=host), last, follow):
         click.echo(line)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import pickle
 import shutil
 import signal
 import subprocess
@@ -27,6 +26,7 @@ from ray_sched.cluster.supervisor import (
     OnEvent,
     exit_code,
     forget_ended,
+    spawn,
     start_group,
 )
 from ray_sched.config import Config
@@ -48,22 +48,9 @@ def start(config: Config, detach: bool) -> int:
         with _signals_interrupt():
             return _start_in_cluster(config, on_event)
     log = running_groups.log_file(config.host)
-    log.unlink(missing_ok=True)
-    reader, writer = os.pipe()
-    # The supervisor empties the file when it gets too large, so all processes have to append.
-    with open(os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600), "wb") as output:
-        supervisor = subprocess.Popen(
-            [sys.executable, "-m", "ray_sched.cluster.supervisor", str(writer)],
-            stdin=subprocess.PIPE,
-            stdout=output,
-            stderr=output,
-            pass_fds=[writer],
-            env={**os.environ, **({} if config.ray_address else ray_environment.OWN_CLUSTER)},
-            start_new_session=True,
-        )
-    os.close(writer)
-    with _signals_interrupt(), os.fdopen(reader, "rb") as events:
-        code = _watch(supervisor, config, detach, events, on_event)
+    supervisor, events = spawn(config)
+    with _signals_interrupt(), events:
+        code = _watch(supervisor, detach, events, on_event)
     if code is None:
         on_event({"error": f"the group's supervisor ended unexpectedly; see {log}"})
         return 1
@@ -71,14 +58,12 @@ def start(config: Config, detach: bool) -> int:
 
 
 def _watch(
-    supervisor: subprocess.Popen[bytes], config: Config, detach: bool, events: BinaryIO, on_event: OnEvent
+    supervisor: subprocess.Popen[bytes], detach: bool, events: BinaryIO, on_event: OnEvent
 ) -> int | None:
     """Return the exit code, or None if the supervisor failed without an error event."""
     assert supervisor.stdin is not None
     is_explained = False
     with supervisor.stdin as stdin:
-        pickle.dump(config, stdin)
-        stdin.flush()
         while True:
             try:
                 for line in events:
@@ -173,7 +158,7 @@ class Progress:
                 )
         elif "stopping" in event:
             click.echo("Stopping everything ...")
-        else:
+        elif "error" in event:
             click.echo(f"ray-sched: {event['error']}", err=True)
 
     def _show_next_steps(self, host: str) -> None:

@@ -12,7 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ray_sched.client.future import Future
+from ray_sched.client.shared_values import Shared
 from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError, RaySchedError
+from ray_sched.reference import CloudburstReference
 from ray_sched.shared_files import OwnFile
 from ray_sched.values import error_in, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -47,6 +49,8 @@ def add_arguments(
             continue
         try:
             obj = argument.reference() if isinstance(argument, Future) else argument
+            if type(obj) is Shared:
+                obj = CloudburstReference(obj.key)
             value = to_value(obj, shares, by_name=by_name)
         except OtherPythonError:
             raise

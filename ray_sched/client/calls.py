@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import contextvars
 import itertools
+import logging
 import random
 import threading
 import time
@@ -27,15 +29,18 @@ from ray_sched.client.future import Future
 from ray_sched.client.meaning import hash_arguments
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.presence import Presence
+from ray_sched.client.printed_lines import PrintedLines
 from ray_sched.client.remote_errors import title
 from ray_sched.client.renewal import Register, Renewals
 from ray_sched.client.replies import response_in
 from ray_sched.client.request_builders import Continuation, build_call, build_dag_call
 from ray_sched.client.retries import QUEUE_FULL, Retry, retry_after
+from ray_sched.client.streams import Items
 from ray_sched.core.destination import ONCE
 from ray_sched.core.programs import ID_LENGTH, detached, first_id
 from ray_sched.errors import (
     BadMessageError,
+    CallCancelledError,
     KvsError,
     NoSuchDagError,
     NotRunningError,
@@ -47,7 +52,7 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.shared_files import OwnFile, claim
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.codec import SHARED, STORED, WANTS_REASON, WATCH, parse
+from ray_sched.wire.codec import PROGRESS, SHARED, STORED, WANTS_REASON, WATCH, parse
 
 STORE_WAIT_S: Final = 1.0
 """Our key-value store answers when there is a result, or after this time."""
@@ -91,6 +96,11 @@ class _Call:
     """Whether its function or DAG was registered again for it."""
     held: list[bytes | Lattice] | None = None
     """Results that came while the call was being cancelled; None if it is not."""
+    items: Items | None = None
+    """Takes the items of its generator."""
+    context: contextvars.Context | None = None
+    """Where it was made, if its prints are shown."""
+    printed: dict[str, PrintedLines] | None = None
 
 
 class Calls:
@@ -103,9 +113,11 @@ class Calls:
         self._kvs = kvs
         self._is_legacy = is_legacy
         self.renewals = Renewals()
+        self.shows_prints = False
+        self._printing = threading.Lock()
         self._shares = not is_legacy and connection.is_local
         """Whether large arguments go through shared memory."""
-        self._id = uuid.uuid4().hex[:ID_LENGTH]
+        self.program = uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/programs.py`."""
         self._presence: Presence | None = None
         self._numbers = itertools.count(1)
@@ -124,7 +136,12 @@ class Calls:
     def report_program(self) -> None:
         """Let the scheduler know from now on whether this program still runs."""
         if not self._is_legacy:
-            self._presence = Presence(self._connection, self._id)
+            self._presence = Presence(self._connection, self.program)
+
+    def keep_in_touch(self) -> None:
+        """Report this program now, although it may have no calls."""
+        if not self._is_legacy:
+            self._check_scheduler(time.monotonic())
 
     def call(
         self,
@@ -137,8 +154,10 @@ class Calls:
         consistency: str = "normal",
         timeout_s: float,
         register: Register | None = None,
+        items: Items | None = None,
     ) -> Future[Any]:
-        """Call a function. For `register` see `_Call`. Raises BadMessageError, NotRunningError."""
+        """Call a function. For `register` and `items` see `_Call`. Raises BadMessageError,
+        NotRunningError."""
         needs = Needs()
         future = self._future(f"function {title(name)!r}", response_key, options)
         message = build_call(
@@ -146,7 +165,18 @@ class Calls:
             response_key=future.key or "", consistency=consistency,
             shares=self._shares, **self._reply_fields(future),
         )  # fmt: skip
-        self._start(_Call(future, ports.FUNCTION_CALL, message, timeout_s, options, needs, register=register))
+        self._start(
+            _Call(
+                future,
+                ports.FUNCTION_CALL,
+                message,
+                timeout_s,
+                options,
+                needs,
+                register=register,
+                items=items,
+            )
+        )
         return future
 
     def call_dag(
@@ -174,7 +204,12 @@ class Calls:
         return future
 
     def send(
-        self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, is_stored: bool = False
+        self,
+        message: cb.FunctionCall | cb.DagCall,
+        timeout_s: float,
+        *,
+        is_stored: bool = False,
+        items: Items | None = None,
     ) -> Future[Any]:
         """Send a call that is a message already. It fails with QueueFullError if the queue is full.
 
@@ -187,7 +222,9 @@ class Calls:
             future.key = ONCE + future.id
             _store_result(message, future.key)
         port = ports.DAG_CALL if is_dag else ports.FUNCTION_CALL
-        self._start(_Call(future, port, message, timeout_s, DEFAULTS, Needs(), waits_for_room=False))
+        self._start(
+            _Call(future, port, message, timeout_s, DEFAULTS, Needs(), waits_for_room=False, items=items)
+        )
         return future
 
     def cancel(self, id: str, force: bool, timeout_s: float) -> bool:
@@ -227,8 +264,17 @@ class Calls:
         """Return the futures that are not done."""
         return list(self._unfinished)
 
+    def new_items(self) -> Items:
+        return Items(self._connection)
+
+    def close_streams(self) -> None:
+        for call in list(self._unfinished.values()):
+            if call.items is not None:
+                call.items.close()
+
     def close(self) -> None:
         """End all unfinished calls with NotRunningError. On the executors they go on."""
+        self.close_streams()
         if self._presence is not None:
             self._presence.say_goodbye()
         for call in list(self._unfinished.values()):
@@ -238,7 +284,7 @@ class Calls:
 
     def _future(self, what: str, key: str, options: Options) -> Future[Any]:
         program = nesting.program_of_calls()
-        prefix = f"{program}-{self._id}" if program else self._id
+        prefix = f"{program}-{self.program}" if program else self.program
         if options.detached or options.key is not None:  # other programs may wait for a result with a key
             prefix = detached(prefix)
         id = f"{prefix}-{next(self._numbers)}"
@@ -263,6 +309,21 @@ class Calls:
                 raise BadMessageError(
                     f"{call.future.what}: an original scheduler supports neither time_limit_s nor key"
                 )
+        elif self.shows_prints:
+            call.context = contextvars.copy_context()
+            for part in messages_in(message):
+                part.prints = max(1, logging.root.level)
+        if call.items is not None:
+            if self._is_legacy or options.key is not None or options.detached:
+                reason = "an original scheduler" if self._is_legacy else "a call with key or detached"
+                raise BadMessageError(
+                    f"{call.future.what}: {reason} has no stream; call it for a list of all items"
+                )
+            if isinstance(message, cb.FunctionCall):
+                message.stream = True
+            closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
+            call.items.abandon = partial(self._fail, call, closed)
+            call.items.begin(call.future)
         if options is not DEFAULTS:
             options.put_into(message)
             if options.detached and not call.future.key:
@@ -312,7 +373,7 @@ class Calls:
 
     def _repeat(self, call: _Call, retry: Retry) -> None:
         self._in_flight.pop(call.id, None)
-        call.id = ""
+        call.id, call.printed = "", None
         if not retry.pause_s:  # the call has waited already
             call.message.priority = call.options.priority + 1
         if retry.without_shared_memory:
@@ -384,7 +445,9 @@ class Calls:
         call = self._in_flight.get(id)
         if call is None:
             return
-        if value.startswith(SHARED):
+        if value.startswith(PROGRESS):
+            self._on_progress(call, parse(cb.Progress, value[len(PROGRESS) :]))
+        elif value.startswith(SHARED):
             result = cb.Value.FromString(value)
             result.shared = claim(result.shared)
             call.future.file = OwnFile(result.shared)
@@ -398,6 +461,16 @@ class Calls:
         else:  # whether the call is repeated depends on the result
             self._wait_for_key(id, value[len(STORED) :].decode())
 
+    def _on_progress(self, call: _Call, progress: cb.Progress) -> None:
+        if call.items is not None and progress.HasField("item"):
+            call.items.add(progress)
+        elif call.context is not None:
+            with self._printing:
+                call.printed = call.printed or {}
+                call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
+        if progress.HasField("answer"):
+            self._on_result(call.id, progress.answer)
+
     def _deliver(self, id: str, result: bytes | Lattice) -> None:
         call = self._in_flight.get(id)
         if call is None:
@@ -406,6 +479,8 @@ class Calls:
             call.held.append(result)
             return
         retry = retry_after(result, call.options, call.failures + 1, call.future.what)
+        if call.items is not None and call.items.executor:  # the program would get its items twice
+            retry = None
         if retry is None or (retry.after_registration and not self._renew(call)):
             self._finish(call, result)
         elif not retry.after_registration:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import builtins
 import concurrent.futures
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from ray_sched.client import tracing
 from ray_sched.client.captured import Captured
@@ -37,6 +38,47 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+class OwnGroup(Protocol):
+    """A group that ends with its client."""
+
+    host: str
+    """Its address, for `ray-sched status --host`."""
+
+    @property
+    def url(self) -> str:
+        """The address of its web page, with the token."""
+
+    def stop(self) -> None: ...
+
+
+class _AnyResult:
+    """Only generic functions can return this. Type checkers would take them for async functions."""
+
+
+class _Decorator(Protocol):
+    """What `Client.function` returns without a function."""
+
+    @overload
+    def __call__(self, function: Callable[..., _AnyResult], /) -> RemoteFunction[..., Any]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], /
+    ) -> RemoteFunction[P, list[R]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
+
+
+class _FunctionOptions(TypedDict, total=False):
+    name: str | None
+    executor: str | None
+    consistency: str
 
 
 class Client(StoredValues, concurrent.futures.Executor):
@@ -80,6 +122,8 @@ class Client(StoredValues, concurrent.futures.Executor):
         """For `submit` and `map`."""
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
+        self.group: OwnGroup | None = None
+        """The group that `ray_sched.start` has started for this client."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
@@ -90,23 +134,29 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     @overload
     def function(
-        self,
-        function: Callable[P, R],
-        *,
-        name: str | None = None,
-        executor: str | None = None,
-        consistency: str = "normal",
-    ) -> RemoteFunction[P, R]: ...
-
-    @overload
-    def function(
-        self, function: str, *, executor: str | None = None, consistency: str = "normal"
+        self, function: Callable[..., _AnyResult], **options: Unpack[_FunctionOptions]
     ) -> RemoteFunction[..., Any]: ...
 
     @overload
     def function(
-        self, *, name: str | None = None, executor: str | None = None, consistency: str = "normal"
-    ) -> Callable[[Callable[P, R]], RemoteFunction[P, R]]: ...
+        self, function: Callable[P, Coroutine[Any, Any, R]], **options: Unpack[_FunctionOptions]
+    ) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], **options: Unpack[_FunctionOptions]
+    ) -> RemoteFunction[P, builtins.list[R]]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, R], **options: Unpack[_FunctionOptions]
+    ) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def function(self, function: str, **options: Unpack[_FunctionOptions]) -> RemoteFunction[..., Any]: ...
+
+    @overload
+    def function(self, **options: Unpack[_FunctionOptions]) -> _Decorator: ...
 
     def function(
         self,
@@ -158,7 +208,14 @@ class Client(StoredValues, concurrent.futures.Executor):
         return RemoteFunction(self, registration, consistency, options=options)
 
     @overload  # type: ignore[override]
-    def submit(self, fn: Callable[P, Future[R]], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
+    def submit(
+        self, fn: Callable[P, Future[R] | Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[R]: ...
+
+    @overload
+    def submit(
+        self, fn: Callable[P, Iterator[R] | AsyncIterator[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[builtins.list[R]]: ...
 
     @overload
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
@@ -182,7 +239,7 @@ class Client(StoredValues, concurrent.futures.Executor):
     @overload  # type: ignore[override]
     def map(
         self,
-        fn: Callable[..., Future[R]],
+        fn: Callable[..., Future[R] | Coroutine[Any, Any, R]],
         /,
         *iterables: Iterable[Any],
         timeout: float | None = None,
@@ -193,8 +250,12 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     @overload
     def map(
-        self, fn: Callable[..., Future[R]], /, *iterables: Iterable[Any], **options: Unpack[MapOptions]
-    ) -> Iterator[R]: ...
+        self,
+        fn: Callable[..., Iterator[R] | AsyncIterator[R]],
+        /,
+        *iterables: Iterable[Any],
+        **options: Unpack[MapOptions],
+    ) -> Iterator[builtins.list[R]]: ...
 
     @overload
     def map(
@@ -444,6 +505,8 @@ class Client(StoredValues, concurrent.futures.Executor):
             threading.Thread(target=self._finish, name="shutdown").start()
 
     def _finish(self) -> None:
+        if not self.is_shared:
+            self.calls.close_streams()  # they would wait for their readers
         for mapped in self._maps:
             mapped.wait()
         concurrent.futures.wait(self.calls.unfinished())
@@ -454,10 +517,13 @@ class Client(StoredValues, concurrent.futures.Executor):
         if self.is_shared:
             return
         self._is_shut_down = True
+        self._shared.close()
         self.calls.close()
         self._found_calls.close()
         self._connection.close()
         self._kvs.close()
+        if self.group is not None:
+            self.group.stop()
 
     def __enter__(self) -> Client:
         return self

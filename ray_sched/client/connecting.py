@@ -20,7 +20,7 @@ from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.session import REACH
-from ray_sched.wire.versions import PYTHON, Versions
+from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
 
 CONNECT_S: Final = 5.0
 REACH_S: Final = 0.2
@@ -34,6 +34,7 @@ def connect(
     local_ip: str | None = None,
     kvs_routing_ports: int = 1,
     keys: str | os.PathLike[str] | None = None,
+    prints: bool = True,
 ) -> Client:
     """Connect to a scheduler, and return its client.
 
@@ -49,6 +50,7 @@ def connect(
             one from which `host` is reached.
         kvs_routing_ports: 4 for an original Anna in cluster mode, else 1.
         keys: The folder with this client's keys, if the scheduler requires them (`ray-sched keys new`).
+        prints: Show what functions print and log on this program's standard error.
 
     Raises:
         NotRunningError: No scheduler answered within `timeout_s` seconds.
@@ -68,7 +70,9 @@ def connect(
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
     host = host or os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
-    return _connected(find_ports(host), local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    client = _connected(find_ports(host), local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    client.calls.shows_prints = prints
+    return client
 
 
 def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float) -> Client:
@@ -94,11 +98,16 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
         )
     except TimedOutError as error:
         connection.close()
-        raise NotRunningError(str(error)) from None
+        raise NotRunningError(
+            f"{error}\nTo get a group, run `ray-sched up` in a terminal, or use ray_sched.start() in place "
+            "of connect()."
+        ) from None
     except BaseException:
         connection.close()
         raise
     client = Client(connection, kvs, timeout_s=timeout_s, is_legacy=group is None, reopen=reconnect)
+    client.calls.shows_prints = True
+    client.has_only_ours = ONLY_OURS in (group or "").split()
     if nesting.home is None:  # else the calls belong to the programs that call functions here
         versions = Versions.parse(group or "")
         pickling.executors_python = versions.python if versions and versions.python != PYTHON else None

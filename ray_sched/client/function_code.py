@@ -16,6 +16,7 @@ import cloudpickle
 from ray_sched import pickling
 from ray_sched.client import process_objects, sources
 from ray_sched.client.captured import Captured
+from ray_sched.client.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.client.request_builders import check_name
 from ray_sched.client.signatures import signature_of
 from ray_sched.core.registry import LASTING_PROGRAM, PROGRAM
@@ -33,11 +34,17 @@ UNAVAILABLE: Final = "ray_sched_unavailable"
 
 
 def build_function(
-    function: Any, name: str, captured: Captured | None = None, *, expires: bool = False
+    function: Any,
+    name: str,
+    captured: Captured | None = None,
+    *,
+    expires: bool = False,
+    large: list[Piece] | None = None,
 ) -> cb.Function:
     """Return the message that registers a function, or a class as `(cls, args)`.
 
-    `captured` is what the function refers to, if that is known. Raises BadMessageError.
+    `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
+    of the message, if that is given. Raises BadMessageError.
     """
     check_name("a function", name)
     body = _checked(function, name)
@@ -46,10 +53,18 @@ def build_function(
     program = sources.current()
     process_objects.watch()
     try:
-        code, needs_modules = pickling.dumps_by_name(body, PROTOCOL)
-        if needs_modules or captured.variables:
-            value = cb.Value(named=code, variables=_pickled_variables(captured))
-            if len(code) <= MAX_TWICE and not pickling.executors_python:
+        # Protocol 5 does not copy arrays.
+        has_array = any(
+            type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.data
+        )
+        protocol = 5 if has_array and large is not None else PROTOCOL
+        code, needs_modules = pickling.dumps_by_name(
+            body, protocol, file=None if large is None else Pieces(large)
+        )
+        if needs_modules or captured.variables or large:
+            value = cb.Value(named=code, variables=_pickled_variables(captured, large))
+            value.data_bytes = sum(len(piece.content) for piece in large or ())
+            if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
                 value.body = _with_code(body, name)
         else:
             value = cb.Value(body=code)
@@ -66,10 +81,10 @@ def build_function(
     else:  # a function that stays must not need one that expires
         value.program = message.program = (PROGRAM if expires else LASTING_PROGRAM) + program.digest
     body = value.SerializeToString(deterministic=True)
-    if (size := len(body)) > MAX_FUNCTION_BYTES:
+    if (size := len(body) + value.data_bytes) > MAX_FUNCTION_BYTES:
         raise BadMessageError(
             f"function {name!r} and the objects that it refers to take {size / 1e6:,.0f} MB: pass large "
-            "objects as arguments, or store them with client.put"
+            "objects as arguments, or upload them with client.share"
         )
     process_objects.warn(name)
     message.body = body
@@ -92,35 +107,42 @@ def _checked(function: Any, name: str) -> Any:
             f"function {name!r}: register a class with a `run` method as (class, its arguments)"
         )
     check_callable(function, name)
+    if is_async(function) or is_generator(function):
+        raise BadMessageError(f"function {name!r}: for a generator or an async function, use client.function")
     return function
 
 
 def check_callable(function: Any, name: str) -> None:
-    """Raise BadMessageError if the object is no function, or one whose result cannot be sent."""
+    """Raise BadMessageError if the object is no function."""
     if not callable(function):
         raise BadMessageError(
             f"function {name!r}: a value of type {type(function).__name__} cannot be called: give a function"
         )
-    if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-        raise BadMessageError(
-            f"function {name!r}: an async function returns no result: use asyncio.run inside a function"
-        )
-    if inspect.isgeneratorfunction(function):
-        raise BadMessageError(f"function {name!r}: a generator's result cannot be sent: return a list")
 
 
-def _pickled_variables(captured: Captured) -> list[cb.Variable]:
+def is_async(function: Any) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def is_generator(function: Any) -> bool:
+    return inspect.isgeneratorfunction(function)
+
+
+def _pickled_variables(captured: Captured, large: list[Piece] | None) -> list[cb.Variable]:
     """Return the values of modules' variables.
 
     What cannot be pickled, such as a lock, or is too large is made anew when executors import the module.
     """
     pickled = []
     for (module, name), value in sorted(captured.variables.items(), key=itemgetter(0)):
+        own: list[Piece] = []
         try:
-            body = pickling.dumps(value, PROTOCOL, by_name=True)
+            body, _ = pickling.dumps_by_name(value, PROTOCOL, file=None if large is None else Pieces(own))
         except Exception:
             continue
-        if len(body) <= MAX_FUNCTION_BYTES:
+        if len(body) + sum(len(piece.content) for piece in own) <= MAX_FUNCTION_BYTES:
+            if large is not None:
+                large += own
             pickled.append(cb.Variable(name=f"{module}:{name}", value=body))
     return pickled
 

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.captured import HasFunction
+from ray_sched.client.function_code import is_async, is_generator
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.registration import Registration, qualified_name
 from ray_sched.client.session import Session
+from ray_sched.client.streams import Items, Stream
 from ray_sched.errors import RaySchedError
 from ray_sched.pickling import by_value
 
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 
 
 # --- what executors run ---
@@ -34,8 +37,17 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     def ray_sched_call(library: object, *args: Any, **keywords: Any) -> Any:
         return function(*args, **keywords)
 
-    ray_sched_call.function = function  # type: ignore[attr-defined]  # for its signature
-    return by_value(ray_sched_call, plain, function)
+    def ray_sched_begin(library: object, *args: Any, **keywords: Any) -> Any:
+        if not hasattr(library, "completed"):
+            raise RuntimeError("an original executor runs neither generators nor async functions")
+        return function(*args, **keywords)
+
+    call: Any = ray_sched_call
+    if is_async(function) or is_generator(function):
+        call = ray_sched_begin
+        call.is_async = is_async(function)
+    call.function = function  # for its signature
+    return by_value(call, plain, function)
 
 
 def several(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -44,7 +56,7 @@ def several(function: Callable[..., Any]) -> Callable[..., Any]:
     It returns their results, the errors in parts by their positions, and the time that the calls took.
     """
 
-    def ray_sched_several(library: object, items: Sequence[tuple[Any, ...]], budget_s: float) -> Any:
+    def ray_sched_several(library: Any, items: Sequence[tuple[Any, ...]], budget_s: float) -> Any:
         # This import fails on an original executor, before anything has run.
         from ray_sched.client.remote_errors import parts_of
 
@@ -54,7 +66,7 @@ def several(function: Callable[..., Any]) -> Callable[..., Any]:
         run_s = 0.0
         for item in items:
             try:
-                results.append(function(*item))
+                results.append(library.completed(function(*item)))
             except BaseException as error:
                 errors[len(results)] = parts_of(error)
                 results.append(None)
@@ -163,7 +175,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     def many(self) -> RemoteFunction[..., Any] | None:
         """Return the remote `several(function)`; None if each call needs its own message."""
         options = self._options
-        if options.retries or options.key is not None or options.time_limit_s is not None:
+        if (
+            options.retries
+            or options.key is not None
+            or options.time_limit_s is not None
+            or is_async(self.function)
+        ):
             return None
         registration = self._name.wrapped(several) if isinstance(self._name, Registration) else None
         if registration is None or self._client.is_legacy:
@@ -182,6 +199,19 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         if keywords:
             return self._call(*self._by_position(args, keywords))
         return self._call(args)
+
+    def stream(self: RemoteFunction[P, list[T]], *args: P.args, **keywords: P.kwargs) -> Stream[T]:
+        """Call a generator on an executor, and return its items as they come.
+
+        Example:
+            ```python
+            for word in words.stream("to be or not"):
+                print(word)
+            ```
+        """
+        items = self._client.calls.new_items()
+        self._call(*self._by_position(args, keywords), items=items)
+        return Stream(items)
 
     def call(
         self,
@@ -207,12 +237,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         response_key: str = "",
         consistency: str | None = None,
         timeout_s: float | None = None,
+        items: Items | None = None,
     ) -> Future[R]:
         client = self._client
         try:
             name = self.name
         except RaySchedError as error:
-            if isinstance(error, ValueError):  # the function cannot be sent: a mistake of the caller
+            if isinstance(error, ValueError) or items:  # a mistake of the caller, or it gets no future
                 raise
             return client.failed(qualified_name(self.function), error)
         options = self._options
@@ -227,6 +258,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
             register=self._name.register if isinstance(self._name, Registration) else None,
+            items=items,
         )
 
     def _by_position(self, args: Any, keywords: Any) -> tuple[Sequence[Any], dict[str, Any]]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import itertools
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from ray_sched.client import nesting
 from ray_sched.client.remote_errors import error_of
@@ -45,6 +46,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         ```
     """
 
+    numbers: ClassVar[itertools.count[int]] = itertools.count()
+
     def __init__(
         self,
         what: str,
@@ -63,6 +66,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         self._cancel = cancel
         self._host = host
         self.what = what
+        self.number = next(self.numbers)
         self.id = id
         """The call's id."""
         self.key = key

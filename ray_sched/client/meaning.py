@@ -13,6 +13,7 @@ from typing import Any
 import cloudpickle
 
 from ray_sched.client.captured import Captured
+from ray_sched.core.destination import SHARED_VALUES
 from ray_sched.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -83,7 +84,8 @@ class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
 
     def persistent_id(self, obj: Any) -> Any:
         if type(obj) is str:
-            return f"str {obj}"
+            # The key of a shared value ends with the value's hash.
+            return f"shared {obj.rpartition('/')[2]}" if obj.startswith(SHARED_VALUES) else f"str {obj}"
         if isinstance(obj, (set, frozenset)):
             return sorted(map(_hash, obj))
         if isinstance(obj, (type, FunctionType)):

@@ -11,6 +11,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
@@ -26,6 +27,8 @@ class Home(NamedTuple):
     local_ip: str
     kvs_routing_ports: int
     keys: Keys | None
+    read: Callable[[str], Any] | None = None
+    """Returns the value of a key. Raises KeyMissingError."""
 
 
 home: Home | None = None
@@ -43,10 +46,15 @@ class Caller(NamedTuple):
     """The id of the program that called it; "" if it has none."""
     library: Any = None
     """What functions from `Client.register` get as their first argument."""
+    request: Any = None
+    """The call that it runs for."""
+
+
+caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
+"""The function of this thread, or of this task of asyncio."""
 
 
 class _ThreadState(threading.local):
-    function: Caller | None = None
     imports: bool = False
     """Whether this thread imports modules for a function."""
 
@@ -58,13 +66,12 @@ _running: list[Caller] = []
 
 def run(function: Caller, work: Callable[[], T]) -> T:
     """Do the work of a function in this thread."""
-    before = _thread.function
-    _thread.function = function
+    before = caller.set(function)
     _running.append(function)
     try:
         return work()
     finally:
-        _thread.function = before
+        caller.reset(before)
         _running.remove(function)
 
 
@@ -82,10 +89,10 @@ def is_importing() -> bool:
     return _thread.imports
 
 
-def _current() -> Caller | None:
+def current() -> Caller | None:
     """Return the function for which this thread works."""
-    if _thread.function is not None or not _running:
-        return _thread.function
+    if (function := caller.get()) is not None or not _running:
+        return function
     if threading.current_thread() is threading.main_thread():  # no function started this thread
         return None
     latest = _running[-1:]  # another thread may have removed it
@@ -107,7 +114,7 @@ def library() -> Any:
             ray_sched.library().counter(page).add(1)
         ```
     """
-    function = _current()
+    function = current()
     if function is None or function.library is None:
         raise NotRunningError(
             "library() works only inside functions that run on an executor: use a client here"
@@ -122,13 +129,13 @@ def depth_of_calls() -> int:
             "a module calls remote functions when executors import it: put these calls under "
             'if __name__ == "__main__":'
         )
-    function = _current()
+    function = current()
     return 0 if function is None else function.depth + 1
 
 
 def program_of_calls() -> str:
     """Return the id of the program to which calls of this thread belong; "" if that is this process."""
-    function = _current()
+    function = current()
     return "" if function is None else function.program
 
 
@@ -137,5 +144,5 @@ _NO_ROOM_NEEDED = contextlib.nullcontext()
 
 def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
-    function = _current()
+    function = current()
     return _NO_ROOM_NEEDED if function is None else function.make_room()

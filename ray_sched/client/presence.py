@@ -35,7 +35,7 @@ class Presence:
         """Report the program. This is also a check whether the scheduler replies."""
         if not self._has_reported:
             self._has_reported = True
-            _at_exit(self._on_exit)
+            at_exit(self._on_exit)
         report = PROGRAM + f"{self._id} {self._connection.reply_to} {_describe()}".encode()
         self._connection.send_request(
             CONNECT, [report, WANTS_REASON], "check the scheduler", timeout_s, on_reply
@@ -54,7 +54,7 @@ class Presence:
             self.say_goodbye()
 
 
-def _at_exit(function: Callable[[], None]) -> None:
+def at_exit(function: Callable[[], None]) -> None:
     """Call a function when this process ends normally. `atexit` does nothing in processes of
     `multiprocessing`."""
     if "multiprocessing.util" in sys.modules:

@@ -21,6 +21,7 @@ from typing import Any, Final
 from ray_sched.client import sources
 from ray_sched.client.captured import Captured
 from ray_sched.client.function_code import build_function, check_callable
+from ray_sched.client.large_variables import Piece
 from ray_sched.client.meaning import meaning_of
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.core.registry import GENERATED_MARK
@@ -81,6 +82,7 @@ class Registration:
         """
         self._message: cb.Function | None = None
         """To register the function again as it was."""
+        self._large: list[Piece] = []
         self.size = 0
         """How many bytes its code and data take."""
         self._snapshot: Snapshot | None = None
@@ -119,6 +121,8 @@ class Registration:
                 for remote in self._snapshot.captured.remote:  # they expire, too
                     _ = remote.name
             message = self._message
+            for piece in self._large:
+                self._client.register_piece(piece)
             self._client.register_message(message)
             # Another program may have replaced a public function since.
             self._renew_at = time.monotonic() + RENEW_S if message.expires else math.inf
@@ -138,12 +142,15 @@ class Registration:
     def _build(self, title: str) -> cb.Function:
         snapshot = Snapshot(self.function, self._captured)
         is_private = self._public_name is None
+        large: list[Piece] | None = [] if is_private and self._client.has_only_ours else None
         self._is_pickling = True
         try:
-            message = build_function(self._wrap(self.function), title, snapshot.captured, expires=is_private)
+            message = build_function(
+                self._wrap(self.function), title, snapshot.captured, expires=is_private, large=large
+            )
         finally:
             self._is_pickling = False
-        message.kind = self._kind
+        message.kind, self._large = self._kind, large or []
         body = message.body
         self.size = len(body)
         if is_private:

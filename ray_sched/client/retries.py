@@ -9,6 +9,7 @@
 | The function raised an error, or reached its time limit. | `retries` times, if the error is in `retry_on` |
 | The executor died while it ran the call. | `retries` times |
 | The executor was ended because memory ran out: the call would end the next one, too. | never |
+| An item of its stream has come. | never |
 | Anything else: the call was refused or cancelled, or no reply came. | never |
 
 The pauses between `retries` grow from 0.1 s to 10 s. Every pause varies by up to a half, so that many clients

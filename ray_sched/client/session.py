@@ -13,6 +13,7 @@ from ray_sched.client import sources
 from ray_sched.client.calls import Calls
 from ray_sched.client.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.future import Future, payload_of
+from ray_sched.client.large_variables import Piece
 from ray_sched.client.replies import refusal, response_in
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, LASTING_PROGRAM, kinds_in
@@ -31,7 +32,7 @@ from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import STORED, WANTS_REASON, parse
+from ray_sched.wire.codec import STORED, WANTS_REASON, delimited, parse
 
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
@@ -49,6 +50,8 @@ class Session:
         self._kvs = kvs
         self._timeout_s = timeout_s
         self.is_legacy = is_legacy
+        self.has_only_ours = False
+        """Whether the group had no original executor or store when this client connected."""
         self.calls = Calls(connection, kvs, is_legacy=is_legacy)
         self._registered_at: dict[tuple[int, str], float] = {}
         """For functions that expire, by the number of the renewal and the name."""
@@ -75,7 +78,7 @@ class Session:
         name, now = message.name, time.monotonic()
         known = self.calls.renewals.number, name
         is_constant = message.expires or name.startswith(LASTING_PROGRAM)
-        if is_constant and now < self._registered_at.get(known, -RENEW_S) + RENEW_S:
+        if is_constant and self._is_registered(name):
             return
         body = message.body  # protobuf copies it each time
         # Callbacks must not wait for the store.
@@ -96,6 +99,20 @@ class Session:
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
         if is_constant:
             self._registered_at[known] = now
+
+    def register_piece(self, piece: Piece) -> None:
+        """Upload a large variable, unless that was done a short time ago."""
+        if not self._is_registered(piece.name):
+            value = (
+                delimited(cb.Value.BODY_FIELD_NUMBER, piece.content)
+                + cb.Value(type=cb.BYTES).SerializeToString()
+            )
+            self.register_message(cb.Function(name=piece.name, body=value, expires=True))
+
+    def _is_registered(self, name: str) -> bool:
+        return (
+            time.monotonic() < self._registered_at.get((self.calls.renewals.number, name), -RENEW_S) + RENEW_S
+        )
 
     def stored_function(self, name: str) -> Any:
         """Return the Python function that is registered under a name. Raises FunctionNotFoundError."""

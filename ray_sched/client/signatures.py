@@ -7,7 +7,7 @@ import json
 import math
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator
 from typing import Any, Final
 
 SIGNATURES: Final = "ray_sched/signatures/"
@@ -83,7 +83,7 @@ def schema_of(annotation: Any) -> dict[str, Any]:
     if origin in (typing.Union, types.UnionType):
         schemas = [schema_of(argument) for argument in arguments]
         return {"anyOf": schemas} if all(schemas) else {}
-    if origin is list:
+    if origin in (list, Iterator, Generator, AsyncIterator, AsyncGenerator) and arguments:
         return {"type": "array", "items": schema_of(arguments[0])}
     if origin is dict:
         return {"type": "object", "additionalProperties": schema_of(arguments[1])}

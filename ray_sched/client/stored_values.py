@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from ray_sched.client.connection import Connection
 from ray_sched.client.found_calls import FoundCalls
 from ray_sched.client.future import object_in
 from ray_sched.client.request_builders import check_name
 from ray_sched.client.session import Session
+from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError, OtherPythonError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.values import dumps
+
+T = TypeVar("T")
 
 
 class StoredValues(Session):
@@ -22,6 +25,26 @@ class StoredValues(Session):
         super().__init__(connection, kvs, timeout_s=timeout_s, is_legacy=is_legacy)
         self._found_calls = FoundCalls(connection, kvs, self.calls.cancel)
         self.state = State(kvs, lambda: self)
+        self._shared = SharedValues(connection, kvs, self.calls.program, self.calls.unfinished)
+
+    def share(self, value: T) -> T:
+        """Upload a value once, and return an object that stands for it in calls.
+
+        Functions get the value in its place, and type checkers take it for the value. The value is kept as
+        long as this object, or a call that uses it, exists.
+
+        Raises:
+            BadMessageError: The value cannot be pickled.
+            KvsError: The store refused the request.
+
+        Example:
+            ```python
+            numbers = client.share(list(range(100_000)))
+            assert client.submit(len, numbers).result() == 100_000
+            ```
+        """
+        self.calls.keep_in_touch()
+        return cast(T, self._shared.add(_pickled(value, "the shared value")))
 
     def get(self, key: str) -> Any:
         """Return the value of a key in the key-value store. The value of a set is a list.
@@ -50,15 +73,7 @@ class StoredValues(Session):
             KvsError: The store refused the request.
         """
         check_name("a key", key)
-        try:
-            raw = dumps(value)
-        except OtherPythonError:
-            raise
-        except Exception as error:
-            raise BadMessageError(
-                f"the value for key {key!r} cannot be pickled: {type(error).__name__}: {error}"
-            ) from error
-        self._kvs.put_bytes(key, raw)
+        self._kvs.put_bytes(key, _pickled(value, f"the value for key {key!r}"))
 
     def delete(self, key: str) -> None:
         """Delete a value, counter, set or dictionary. An original Anna deletes plain values only.
@@ -103,3 +118,12 @@ class StoredValues(Session):
             ```
         """
         return SharedDict(self.state, key)
+
+
+def _pickled(value: Any, what: str) -> bytes:
+    try:
+        return dumps(value)
+    except OtherPythonError:
+        raise
+    except Exception as error:
+        raise BadMessageError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error

@@ -235,6 +235,10 @@ def _made_step(content: tuple[Any, ...]) -> Any:
             first = [library] if needs_library else []
             named = {word: make(item) for word, item in keywords}
             results[number] = function(*first, *arguments, **named)
+            if type(results[number]).__name__ in ("generator", "coroutine", "async_generator"):
+                if not hasattr(library, "completed"):
+                    raise RuntimeError("an original executor runs neither generators nor async functions")
+                results[number] = library.completed(results[number])
         return {number: results[number] for number in returned} if returned else results[number]
 
     return by_value(ray_sched_step, _made_step, content)

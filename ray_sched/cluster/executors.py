@@ -236,9 +236,9 @@ class Executors:
                 watched.is_leaving = True
                 watched.handle.depart.remote(False)
         is_own_cluster = not self._config.ray_address
-        for kind in self._kinds.values():
-            if kind.most and self._most and (self._supply is None or not is_own_cluster):
-                kind.to_add = ray_nodes.to_add(kind.settings, is_own_cluster)
+        for state in self._kinds.values():
+            if state.most and self._most and (self._supply is None or not is_own_cluster):
+                state.to_add = ray_nodes.to_add(state.settings, is_own_cluster)
 
     def _scale(self, now: float) -> None:
         new = {kind: self._scale_kind(kind, now) for kind in self._kinds}

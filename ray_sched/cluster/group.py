@@ -1,8 +1,8 @@
 """A scheduler group: its actors, and how they start, answer and stop.
 
 Rules of this file:
-1. All actors are created at once, since each process takes about a second to start. Then `ready()` is called
-   in order.
+1. Each process takes about a second to start, so many are created at once. Then `ready()` is called in order.
+   If somebody waits for the first call, the actors that it does not need start afterwards.
 2. A start that fails stops what it created, and nothing else.
 3. Every wait has a time limit.
 """
@@ -15,6 +15,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import ray
@@ -60,6 +61,7 @@ _STOP_ORDER: Final = (
 """The Policy stops before the executors, because it starts some. The store stops last, because others write
 to it until then."""
 
+_FOR_CALLS: Final = (names.KVS, names.POLICY, names.SCHEDULER, names.INGRESS)
 _WITHOUT_TRACE: Final = (names.KVS, names.STATS, names.GOSSIP, names.WEB)
 _LAST_ANSWER_S: Final = 10.0
 """Time that the Policy has to name the missing executors after the time for the start is over."""
@@ -76,10 +78,15 @@ class Group:
 
     @classmethod
     def start(
-        cls, config: Config, on_ready: OnReady | None = None, parts: Mapping[str, str] = PARTS
+        cls,
+        config: Config,
+        on_ready: OnReady | None = None,
+        parts: Mapping[str, str] = PARTS,
+        on_usable: Callable[[], None] | None = None,
     ) -> Group:
         """Start a group, and wait until all of its actors are ready. Stops them if that fails.
 
+        `on_usable` is called as soon as calls can run.
         Raises AlreadyRunningError, TimedOutError, or the error of an actor that could not start.
         """
         began = time.monotonic()
@@ -91,13 +98,20 @@ class Group:
             )
         group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
         try:
-            for role, handle in _create(config, parts):
-                group.handles[role] = handle
-            for role, facts in group._await_ready(deadline, config.start_timeout_s):
-                if on_ready:
-                    on_ready(role, facts, time.monotonic() - began)
-            if config.address in config.scheduler_ips:
-                group._await_report(config.host, deadline, config.start_timeout_s)
+            actors = dict(_actors(config, parts))
+            needed = (*_FOR_CALLS, names.executor_role(config.host, 0))
+            first = [role for role in actors if on_usable is None or role in needed]
+            for stage in (first, [role for role in actors if role not in first]):
+                for role in stage:
+                    group.handles[role] = actors[role]()
+                awaited = [role for role in stage if stage is first or not names.is_executor(role)]
+                for role, facts in group._await_ready(awaited, deadline, config.start_timeout_s):
+                    if on_ready:
+                        on_ready(role, facts, time.monotonic() - began)
+                if stage is first and config.address in config.scheduler_ips:
+                    group._await_report(config.host, deadline, config.start_timeout_s)
+                if stage is first and on_usable:
+                    on_usable()
         except BaseException:
             group.stop(config.stop_timeout_s / 2)
             raise
@@ -136,6 +150,11 @@ class Group:
             "why", {role: (name,) for role in self.handles if role not in _WITHOUT_TRACE}, timeout_s
         )
 
+    def prints(self, call_id: str) -> list[str]:
+        """Return what the executors remember of a call's prints."""
+        answers = self.ask("prints", {role: (call_id,) for role in self.handles if names.is_executor(role)})
+        return [line for lines in answers.values() if isinstance(lines, list) for line in lines]
+
     def stop(self, timeout_s: float) -> None:
         """Stop all actors, cleanly or by force. Raises TimedOutError if names or ports are not free in
         time."""
@@ -161,11 +180,14 @@ class Group:
                 reservations.remove_by_name(name)
         self._await_end(deadline, timeout_s)
 
-    def _await_ready(self, deadline: float, timeout_s: float) -> Iterator[tuple[str, dict[str, Any]]]:
-        for role, handle in self.handles.items():
+    def _await_ready(
+        self, roles: Sequence[str], deadline: float, timeout_s: float
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        handles = {role: self.handles[role] for role in roles}
+        for role, handle in handles.items():
             if not names.is_executor(role):
                 yield role, _get(role, handle.ready.remote(), deadline, timeout_s)
-        executors = {h.ready.remote(): role for role, h in self.handles.items() if names.is_executor(role)}
+        executors = {h.ready.remote(): role for role, h in handles.items() if names.is_executor(role)}
         if executors:
             # The others follow. On a machine with many cores, all together take long.
             ready, _ = ray.wait(list(executors), timeout=max(0.0, deadline - time.monotonic()))
@@ -202,7 +224,8 @@ class Group:
             time.sleep(_POLL_S)
 
 
-def _create(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Any]]:
+def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Callable[[], Any]]]:
+    """Yield the role of each actor, and a function that starts it."""
     options = _on_node(config.host)
     is_left_out = {
         names.KVS: config.kvs.host != "embedded",
@@ -212,12 +235,15 @@ def _create(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Any
     with_token = config.replace(**{"web.token": config.web.token or secrets.token_urlsafe(24)})
     for role, cls in parts.items():
         if not is_left_out.get(role):
-            yield role, _start(config, cls, role, options, (with_token if role == names.WEB else config,))
+            yield (
+                role,
+                partial(_start, config, cls, role, options, (with_token if role == names.WEB else config,)),
+            )
     count = config.executors_on_host
     for tid in range(count):
         role = names.executor_role(config.host, tid)
         args = (config, tid, config.kind_on_host(tid), config.host)
-        yield role, _start(config, parts[_EXECUTORS], role, options, args)
+        yield role, partial(_start, config, parts[_EXECUTORS], role, options, args)
 
 
 def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:

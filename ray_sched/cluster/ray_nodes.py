@@ -71,7 +71,7 @@ def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
 def _matches(value: str | None, rule: str) -> bool:
     """Return whether a label's value fits a rule of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
     listed = rule.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
-    return (value in map(str.strip, listed)) != rule.startswith("!")
+    return (value in [each.strip() for each in listed]) != rule.startswith("!")
 
 
 def _may_add_nodes(needs: Mapping[str, float]) -> bool:

@@ -1,7 +1,7 @@
 """The supervisor of a group: a process that starts Ray and the actors, waits for a signal, and stops them
 all.
 
-`ray_sched.cli.starting` runs it in a session of its own, so that Ctrl-C in a terminal reaches neither it nor
+`spawn` runs it in a session of its own, so that Ctrl-C in a terminal reaches neither it nor
 Ray's processes. It reads the configuration from its standard input, and writes events to the pipe whose file
 descriptor is its argument.
 
@@ -20,6 +20,7 @@ import pickle
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -27,9 +28,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn
 
-from ray_sched.cluster import processes, running_groups
+from ray_sched.cluster import processes, ray_environment, running_groups
 from ray_sched.cluster.bound_ports import check_free
 from ray_sched.cluster.running_groups import RunningGroup
 from ray_sched.config import Config
@@ -40,6 +41,7 @@ log = logging.getLogger(__name__)
 
 OnEvent = Callable[[Mapping[str, Any]], None]
 """Called with `{"part": role, "facts": {...}}` for each part that is ready, then with `{"ready": host}`; with
+`{"usable": host}` as soon as calls can run; with
 `{"stopping": True}` when the stop begins; with `{"error": text}`."""
 
 INTERRUPTED: Final = 130
@@ -75,10 +77,37 @@ def forget_ended(host: str) -> None:
         disconnect()
 
 
+def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+    """Start a supervisor. Return its process, and its events as lines of JSON."""
+    file = running_groups.log_file(config.host)
+    file.unlink(missing_ok=True)
+    reader, writer = os.pipe()
+    # The supervisor empties the file when it gets too large, so all processes have to append.
+    with open(os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600), "wb") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "ray_sched.cluster.supervisor", str(writer)],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            pass_fds=[writer],
+            env={**os.environ, **({} if config.ray_address else ray_environment.OWN_CLUSTER)},
+            start_new_session=True,
+        )
+    os.close(writer)
+    assert process.stdin is not None
+    pickle.dump(config, process.stdin)
+    process.stdin.flush()
+    return process, os.fdopen(reader, "rb")
+
+
 def start_group(config: Config, on_event: OnEvent) -> Any:
     from ray_sched.cluster.group import Group
 
-    return Group.start(config, lambda role, facts, _: on_event({"part": role, "facts": facts}))
+    return Group.start(
+        config,
+        lambda role, facts, _: on_event({"part": role, "facts": facts}),
+        on_usable=lambda: on_event({"usable": config.host}),
+    )
 
 
 def _supervise(config: Config, on_event: OnEvent) -> int:

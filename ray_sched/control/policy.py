@@ -94,8 +94,8 @@ class PolicyActor:
             remembered=config.constants.remembered,
         )
         self._pinning.history.on_entry = entry_logger(log, logging.DEBUG)
-        if config.ray_address:
-            self._pinning.to_add = "", ""
+        for kind in config.kinds if config.ray_address else config.executor.kinds:
+            self._pinning.to_add[kind] = ""  # until `_executors` says more
         self._pin_log = PinLog(runtime_file(config, "pins"))
         sent = self._pin_log.sent()
         if sent or was_restarted():
@@ -111,9 +111,8 @@ class PolicyActor:
             on_supply=self._on_supply,
         )
         self._needed_by_calls: Needed = {}
-        # Until `_executors` says more.
-        self._supply: Supply = {kind: SupplyOfKind() for kind in config.kinds} | {
-            kind: SupplyOfKind(to_add=self._pinning.to_add[kind]) for kind in kinds.BUILT_IN
+        self._supply: Supply = {
+            kind: SupplyOfKind(to_add=self._pinning.to_add[kind]) for kind in config.kinds
         }
         self._died: dict[Address, float] = {}
         """When Ray reported that executors died; their earlier statuses do not count any more."""

@@ -9,6 +9,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 ONCE: Final = "ray_sched/once/"
 """Prefix of the keys of results that several callers share."""
 
+SHARED_VALUES: Final = "ray_sched/shared/"
+"""Prefix of the keys of `Client.share`. Then come the program, a number and a hash, with slashes between
+them. Removing a key that ends with a slash removes all below it. Any write renews a key's time to live."""
 RESULTS: Final = "ray_sched/results/"
 """Prefix of the keys at which the results of long calls are kept, by the call's first id. For a call with a
 `key`, its first id and that key lead to the result: there is `STORED` and the result's key."""

@@ -107,6 +107,13 @@ class CallRequest:
     """Whether it ran for so long that its result is kept."""
     missed_at: float = 0.0
     """When a key was found missing to which an argument refers, in seconds of the monotonic clock."""
+    shown: str = ""
+    """Its arguments in short."""
+    error: tuple[str, str] = ("", "")
+    """Its error and the traceback."""
+    items: int = 0
+    """How many items of its generator were sent."""
+    is_streamed: bool = False
     has_next: ClassVar[bool] = False
     following: ClassVar[tuple[str, ...]] = ()
 
@@ -117,6 +124,10 @@ class CallRequest:
     @property
     def depth(self) -> int:
         return self.call.depth
+
+    @property
+    def prints(self) -> int:
+        return self.call.prints
 
     @property
     def code(self) -> int:
@@ -179,8 +190,10 @@ class DagRequest:
     given: tuple[Any, ...] = ()
     """In a whole chain: the result of the previous function, as objects."""
     is_long: bool = False
-    """As in `CallRequest`, and so is the next field."""
+    """As in `CallRequest`, and so are the next fields."""
     missed_at: float = 0.0
+    shown: str = ""
+    error: tuple[str, str] = ("", "")
 
     @classmethod
     def of(cls, schedule: cb.DagSchedule, entry: int, answer_to: Destination) -> DagRequest:
@@ -215,6 +228,10 @@ class DagRequest:
     @property
     def depth(self) -> int:
         return self.schedule.depth
+
+    @property
+    def prints(self) -> int:
+        return self.schedule.prints
 
     @property
     def is_temporary(self) -> bool:

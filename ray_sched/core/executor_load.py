@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -56,6 +57,12 @@ class ExecutorLoad:
         """The number of the latest call from each Ingress process."""
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls."""
+        self.async_depth = 0
+        """Less deep calls have no room because of async calls."""
+        self.ended: deque[tuple[str, int, int]] = deque()
+        """What was not reported yet: functions, and how many of their calls are done and have failed."""
+        self.died: list[str] = []
+        """As `ThreadStatus.died`."""
         self._usual_us: dict[str, float] = {}
         self._ran_once: set[str] = set()
         self._reported_us: dict[str, float] = {}
@@ -64,6 +71,14 @@ class ExecutorLoad:
         self.due_at: float | None = None
         self._has_run = False
         self._repeats: tuple[float, ...] = ()
+
+    @property
+    def least_depth(self) -> int:
+        """How deep a call must be to run now."""
+        return max(max(self.waits) + 1, self.async_depth) if self.waits else self.async_depth
+
+    def usual_s(self, function: str) -> float:
+        return self._usual_us.get(function, LONG_US) / 1e6
 
     def arrived(self, number: int) -> None:
         """Take in the `number` of a call or a schedule; 0 if its scheduler does not number them."""
@@ -105,7 +120,15 @@ class ExecutorLoad:
         # finished.
         status.received.extend(self._received.copy().values())
         status.open = runs()
-        status.least_depth = max(self.waits, default=-1) + 1
+        status.least_depth = self.least_depth
+        while self.ended:
+            function, done, failed = self.ended.popleft()
+            while self.ended and self.ended[0][0] == function:
+                _, more_done, more_failed = self.ended.popleft()
+                done, failed = done + more_done, failed + more_failed
+            status.ended.add(function=function, done=done, failed=failed)
+        while self.died:
+            status.died.append(self.died.pop())
         run_times, self._unreported_us = self._unreported_us, {}
         for function, run_us in run_times.items():
             status.run_times.add(function=function, microseconds=run_us)

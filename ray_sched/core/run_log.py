@@ -30,6 +30,8 @@ class FinishedRun(NamedTuple):
     error: str = ""
     """The error's type and text; "" if there was none."""
     traceback: str = ""
+    arguments: str = ""
+    """In short; "" if they are hidden."""
 
 
 class RunLog:
@@ -40,11 +42,20 @@ class RunLog:
         self._number = 0
 
     def add(
-        self, id: str, function: str, dag: str, ended_unix_s: float, run_s: float, failed: tuple[str, str]
+        self,
+        id: str,
+        function: str,
+        dag: str,
+        ended_unix_s: float,
+        run_s: float,
+        failed: tuple[str, str],
+        arguments: str = "",
     ) -> None:
         """Add a run. `failed` has its error and the traceback, or two empty texts."""
         self._number += 1
-        self._runs.append(FinishedRun(self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed))
+        self._runs.append(
+            FinishedRun(self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed, arguments)
+        )
 
     def restore(self, runs: Sequence[FinishedRun]) -> None:
         """Add the runs of the process before. The last one, which nobody has seen yet, counts as new."""

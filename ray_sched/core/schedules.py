@@ -15,7 +15,7 @@ from ray_sched.core.references import may_refer, references_of
 from ray_sched.core.registry import arguments_of
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import FIXED_64, delimited
+from ray_sched.wire.codec import FIXED_64, delimited, varint
 
 MAX_CALL_BYTES = 2**30
 """Limit for all messages of one call. Each function's schedule contains all arguments."""
@@ -30,6 +30,7 @@ START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
 ARGUMENTS: Final = cb.DagSchedule.ARGUMENTS_FIELD_NUMBER
 REPLY_TO: Final = cb.DagSchedule.REPLY_TO_FIELD_NUMBER
 CONTINUATION: Final = cb.DagSchedule.CONTINUATION_FIELD_NUMBER
+PRINTS_TAG: Final = varint(cb.DagSchedule.PRINTS_FIELD_NUMBER << 3)
 NO_CONTINUATION: Final = delimited(CONTINUATION, b"")
 """Schedules of the original Cloudburst always have this field."""
 
@@ -50,6 +51,8 @@ def common_fields(
             traceparent=call.traceparent,
         )
         fields.append(rare.SerializeToString())
+    if prints := call.prints:
+        fields.append(PRINTS_TAG + varint(prints))
     if address := call.response_address:
         fields.append(delimited(RESPONSE_ADDRESS, address.encode()))
     if reply_to := call.reply_to:

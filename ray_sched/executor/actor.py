@@ -106,6 +106,10 @@ class ExecutorActor:
         """As `RunLog.after`."""
         return self._server.runs_after(number, most)
 
+    def prints(self, call_id: str) -> list[str]:
+        """As `Prints.of`."""
+        return self._server.prints(call_id)
+
     def why(self, name: str) -> ActorTrace:
         """Return what happened here to a call, a function, or a DAG."""
         history = self._server.history

@@ -24,6 +24,7 @@ from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedO
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.history import History
 from ray_sched.executor.outbox import Outbox
+from ray_sched.executor.prints import Prints
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import fallback_errors, is_fallback_error
 from ray_sched.kvs.lattices import Lattice, MultiCausal, SetLattice
@@ -73,9 +74,11 @@ class Answers:
         history: History,
         result_ttl_s: int = 0,
         keeps_results: bool = True,
+        prints: Prints | None = None,
     ) -> None:
         self._result_ttl_s = result_ttl_s
         self._keeps_results = keeps_results
+        self._prints = prints
         self._history = history
         self.lost = 0
         """Results that could be neither sent nor stored."""
@@ -162,6 +165,8 @@ class Answers:
 
     def _reply(self, to: Destination, value: bytes) -> bool:
         """Send a reply to a caller. Returns False if its connection does not take it."""
+        if self._prints is not None and self._prints.open:
+            value = self._prints.with_answer(to.call_id, value)
         try:
             self._outbox.send(to.reply_to, to.call_id.encode(), value)
         except (BadMessageError, NoResourcesError):

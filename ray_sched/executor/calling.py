@@ -7,10 +7,25 @@ functions (see `client.functions.plain`) get and return tuples as they are.
 from __future__ import annotations
 
 import inspect
+import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError
+from ray_sched.wire import cloudburst_pb2 as cb
+
+T = TypeVar("T")
+MAX_SHOWN: Final = 40
+"""Characters of a text that the page shows."""
+_NUMBERS: Final = (float, bool, type(None))
+
+
+class StoppedError(Exception):
+    """The call was cancelled, or has reached its time limit."""
+
+    def __init__(self, reason: str, cause: cb.RemoteError.Cause) -> None:
+        super().__init__(reason)
+        self.cause = cause
 
 
 class Failed:
@@ -102,3 +117,33 @@ def unwrapped(result: Any) -> Any:
 def arguments_for_next(result: Any) -> tuple[Any, ...]:
     """Return the arguments that the next function gets."""
     return result if type(result) is tuple else (unwrapped(result),)
+
+
+def pickled(convert: Callable[[Any], T], result: Any) -> T:
+    try:
+        return convert(result)
+    except Exception as error:
+        raise BadMessageError(f"the result cannot be pickled: {type(error).__name__}: {error}") from error
+
+
+def in_short(arguments: Sequence[Any], keywords: Sequence[str]) -> str:
+    """Return the first arguments for the page. This runs no code of the user: that could take long."""
+    shown = [_short(argument, 1) for argument in arguments[:8]]
+    if keywords:
+        names = [""] * (len(arguments) - len(keywords)) + [f"{name[:MAX_SHOWN]}=" for name in keywords]
+        shown = [name + text for name, text in zip(names, shown, strict=False)]
+    return ", ".join(shown) + (", ..." if len(arguments) > 8 else "")
+
+
+def _short(value: Any, levels: int) -> str:
+    kind = type(value)
+    if (kind is int and value.bit_length() < 128) or kind in _NUMBERS:
+        return repr(value)
+    if kind in (str, bytes):
+        return repr(value[:MAX_SHOWN]) + "..." * (len(value) > MAX_SHOWN)
+    if levels and kind in (list, tuple, dict):
+        first = itertools.islice(value, 3)
+        items = [_short(each, 0) + (f": {_short(value[each], 0)}" if kind is dict else "") for each in first]
+        opening, closing = repr(kind())[0], repr(kind())[1]
+        return opening + ", ".join(items + ["..."] * (len(value) > 3)) + closing
+    return f"<{kind.__name__}>"

@@ -50,6 +50,8 @@ class _Loaded:
     """What it gets as its first argument."""
     variables: Mapping[str, bytes] = field(default_factory=dict)
     """As for `Programs.enter`. Other functions of the program may have other values."""
+    data_bytes: int = 0
+    """The size of its large variables, which are not in `body`."""
 
 
 class Functions:
@@ -110,10 +112,10 @@ class Functions:
         return loaded.call
 
     def _remove_oldest(self) -> None:
-        size = sum(len(loaded.body) for loaded in self._others.values())
+        size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
             _, oldest = self._others.popitem(last=False)
-            size -= len(oldest.body)
+            size -= len(oldest.body) + oldest.data_bytes
 
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
@@ -176,7 +178,9 @@ class Functions:
             call = self._made(value, program, library)
             if program is not None:  # the program's objects are compared without reading their bytes
                 variables = {name: program.variables[name] for name in variables.keys() & program.variables}
-            return _Loaded(body, call, program, library=library, variables=variables)
+            return _Loaded(body, call, program, 0, library, variables, value.data_bytes)
+        except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
+            raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.
             hint = "; install it where the executors run" if isinstance(error, ModuleNotFoundError) else ""

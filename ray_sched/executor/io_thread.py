@@ -112,9 +112,8 @@ class IoThread:
         parts, running = self._parts, self._run_thread.running
         if not parts.queue.queued and not parts.arrivals.events:
             return
-        if any(now - function.began >= BUSY_S for function in running.all.copy()) and parts.lock.acquire(
-            blocking=False
-        ):
+        is_long = any(now - function.began >= BUSY_S for function in running.all.copy())
+        if (is_long or parts.load.async_depth) and parts.lock.acquire(blocking=False):
             try:
                 self._run_thread.return_calls()
             finally:

@@ -27,7 +27,7 @@ class Outbox:
         self._sockets = PushSockets(
             context, connections, host_names=False, keys=keys, evicted_linger_ms=EVICTED_LINGER_MS
         )
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a destructor may print while this thread sends
 
     def send(self, address: str, *parts: bytes) -> None:
         """Send a message without waiting.

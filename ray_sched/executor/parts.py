@@ -31,10 +31,13 @@ from ray_sched.core.programs import CancelledCalls
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor import memory_guard
 from ray_sched.executor.answers import Answers
+from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.functions import PREFIX, Functions
+from ray_sched.executor.generators import Generators
 from ray_sched.executor.history import History
 from ray_sched.executor.missing_keys import MissingKeys
 from ray_sched.executor.outbox import Outbox
+from ray_sched.executor.prints import Prints
 from ray_sched.executor.programs import Programs
 from ray_sched.executor.receiver import Receiver
 from ray_sched.executor.reports import Reports
@@ -80,7 +83,7 @@ class FunctionsChanged:
 class Arrivals:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
-    def __init__(self, load: ExecutorLoad) -> None:
+    def __init__(self, load: ExecutorLoad, generators: Generators) -> None:
         self.events: deque[Event | FunctionsChanged] = deque()
         self.triggers: deque[Key] = deque()
         """The functions whose triggers are in `events`, or are being handled."""
@@ -88,11 +91,15 @@ class Arrivals:
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
         self._load = load
+        self._generators = generators
 
     def add(self, event: Event) -> None:
         if isinstance(event, CallArrived):
             if event.call.cancel:
-                self.cancelled.add(event.call.id, time.monotonic())
+                if event.call.cancel in (cb.STREAM, cb.NOT_YET):
+                    self._generators.on_report(event.call)
+                else:
+                    self.cancelled.add(event.call.id, time.monotonic())
                 return
             self._load.arrived(event.call.number)
         elif isinstance(event, TriggerArrived):
@@ -126,10 +133,12 @@ class Parts:
         self.unlocked = Unlocked(self.lock)
         self.stopping = threading.Event()
         self.load = ExecutorLoad()
-        self.arrivals = Arrivals(self.load)
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        connections = make_room(self._context)
+        self.outbox = Outbox(self._context, make_room(self._context), keys)
+        self.prints = Prints(self.outbox, self.place)
+        self.generators = Generators(self.outbox, self.place)
+        self.arrivals = Arrivals(self.load, self.generators)
         self.kvs = KvsClient(
             config.kvs_host,
             ip,
@@ -167,11 +176,11 @@ class Parts:
         """The reason if memory ran out."""
         if owns_process:
             self.why_previous_ended = memory_guard.register(self._guarded_path)
+            self.prints.capture()
         self._numbers = itertools.count(max(self.previous_calls, default=0) + 1)
         self.reports = Reports(
             config, ip, tid, kind, time.monotonic(), self.load, keys, replaces_process=self.journal.was_there
         )
-        self.outbox = Outbox(self._context, connections, keys)
         write_timeout_s = config.kvs.timeout_s * (constants.kvs_retries + 1)
         self.answers = Answers(
             self.kvs,
@@ -181,6 +190,7 @@ class Parts:
             history,
             config.kvs.result_ttl_s,
             keeps_results=config.kvs.host == "embedded",  # an Anna would keep them for ever
+            prints=self.prints,
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self.cache = ValueCache(
@@ -196,7 +206,9 @@ class Parts:
             self.inbox,
             self.receiver.take_messages,
         )
-        self._home = nesting.home = nesting.Home(config.address, ip, config.kvs.routing_ports, keys)
+        self._home = nesting.home = nesting.Home(
+            config.address, ip, config.kvs.routing_ports, keys, self.library.read
+        )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = Programs(folder, self._stored_program) if owns_process else None
         self.functions = Functions(self.kvs, self.library, self.programs, OriginalLibrary(self.library))
@@ -209,7 +221,15 @@ class Parts:
             depart_linger_s=constants.depart_linger_s,
             limit=MAX_WAITING,
         )
+        self.async_calls = AsyncCalls(
+            self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change
+        )
         self.runner = Runner(
+            async_calls=self.async_calls,
+            generators=self.generators,
+            prints=self.prints,
+            load=self.load,
+            shows_arguments=config.web.arguments != "hidden",
             functions=self.functions,
             cache=self.cache,
             outbox=self.outbox,
@@ -231,6 +251,13 @@ class Parts:
             remembered=constants.remembered,
         )
 
+        self.library.completed = self.runner.completed
+
+    def _on_async_change(self) -> None:
+        self.reports.status()
+        if self.queue.queued:
+            self.receiver.wake()
+
     def _begin(self, destination: Destination, can_be_sent_again: bool) -> int:
         number = next(self._numbers)
         self.journal.add(number, destination, will_begin=can_be_sent_again)
@@ -248,6 +275,7 @@ class Parts:
 
     def close(self) -> None:
         """Close what the next process of this executor needs. May be called again."""
+        self.async_calls.close()
         self.journal.close()
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)

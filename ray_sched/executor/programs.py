@@ -61,6 +61,8 @@ class Programs:
 
     def __init__(self, folder: Path, fetch: Callable[[str], bytes]) -> None:
         self.current: Program | None = None
+        self.before_change: Callable[[], None] = lambda: None
+        """Waits until no task uses the present program."""
         self._folder = folder
         self._fetch = fetch
         self._known: WeakValueDictionary[str, Program] = WeakValueDictionary()
@@ -118,6 +120,7 @@ class Programs:
         unpickling raise.
         """
         if program is not self.current:  # no system call for each call
+            self.before_change()
             self._switch(program)
             try:
                 os.chdir(self._home if program is None else program.manifest.folder or self._home)
@@ -126,6 +129,7 @@ class Programs:
         if variables and program is not None:
             for name, value in variables.items():
                 if program.variables.get(name) != value:
+                    self.before_change()
                     module, _, variable = name.partition(":")
                     setattr(unpickling.module_of(module), variable, loads_pickle(value))
                     program.variables[name] = value

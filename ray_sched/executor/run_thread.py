@@ -88,6 +88,7 @@ class RunThread:
         self._receiver = parts.receiver
         self._reports = parts.reports
         self._reports.open_runs = self._open_runs
+        parts.async_calls.is_busy = lambda: self.running.is_busy
         self._history = parts.history
         self._receiving = 0
         """Threads that receive messages."""
@@ -133,6 +134,9 @@ class RunThread:
             if not saved:  # else that process has answered them, and this is in case the answers got lost
                 error = RETURNED if entry in not_begun else reason
                 runs.add(destination.call_id, "", "", time.time(), 0.0, (error, ""))
+                if entry not in not_begun:
+                    self._load.died.append(destination.call_id)
+                    self._load.due_at = time.monotonic()
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
@@ -200,7 +204,7 @@ class RunThread:
         """Handle the events that have arrived. The caller holds the lock."""
         if not self._events:
             return
-        if self._load.waits:  # fewer calls may be able to run than were reported
+        if self._load.waits or self._load.async_depth:  # fewer calls may be able to run than were reported
             self._load.due_at = time.monotonic()
         for _ in range(MAX_QUEUED):
             event = self._events.popleft()
@@ -277,7 +281,7 @@ class RunThread:
     def _open_runs(self) -> int:
         """Return how many calls run or can run now. Calls that wait, and those that wait for them, do not
         count."""
-        queued = self._queue.queued_from(self.running.least_depth)
+        queued = self._queue.queued_from(self.running.least_depth) + self._parts.async_calls.starting
         return max(0, len(self._events) + queued + len(self.running.all) - len(self._load.waits))
 
     # --- work ---
@@ -286,7 +290,7 @@ class RunThread:
         if self._has_left or self._parts.stopping.is_set() or self.running.is_busy:
             return None
         work = self._queue.next_work(self.running.least_depth)
-        return None if self.running.all and isinstance(work, Leave) else work
+        return None if isinstance(work, Leave) and (self.running.all or self._parts.async_calls.all) else work
 
     def _do(self, work: Work) -> None:
         if not self.running.all:
@@ -314,7 +318,7 @@ class RunThread:
         function = self.running.begin(run)
         program = program_of(run.requests[0].answer_to.call_id)
         make_room = partial(self.running.waiting, function)
-        caller = nesting.Caller(function.depth, make_room, program, self._parts.library)
+        caller = nesting.Caller(function.depth, make_room, program, self._parts.library, run.requests[0])
         try:
             on_ran, on_next = partial(self._on_ran, run, function), partial(self._on_next, function)
             ended = nesting.run(caller, partial(self._parts.runner.run, run, on_ran, on_next))
@@ -331,7 +335,7 @@ class RunThread:
                 self._handle(Finished(run, ended))
         self.handle_events()  # there may be a trigger for the next function of this call
         first = run.requests[0]
-        if not function.returned:  # the calls wait for the keys that their arguments refer to
+        if not function.returned:  # the calls wait for keys, or go on in the event loop
             pass
         elif isinstance(first, CallRequest):
             self.counts["calls"] += 1

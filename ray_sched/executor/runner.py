@@ -13,36 +13,53 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Final, TypeVar
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Final
 
 from ray_sched import shared_files
 from ray_sched.client import spans
 from ray_sched.client.remote_errors import kind_of, parts_of, place_of
+from ray_sched.client.shared_values import gone
 from ray_sched.client.state import set_lattice
 from ray_sched.core.dags import BEGIN
-from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import CallRequest, DagRequest, Request, Run, Sink, TriggerArrived
+from ray_sched.core.destination import SHARED_VALUES, Destination
+from ray_sched.core.executor_events import (
+    CallRequest,
+    DagRequest,
+    KeysExist,
+    Request,
+    Run,
+    Sink,
+    TriggerArrived,
+)
+from ray_sched.core.executor_load import ExecutorLoad
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.core.registry import GENERATED_MARK
 from ray_sched.core.run_log import CANCELLED, RETURNED, RunLog
 from ray_sched.errors import BadMessageError, ExecutionError, FunctionNotFoundError
 from ray_sched.executor.answers import LONG_CALL_S, MAX_KEPT_BYTES, NOT_FOUND, Answers
+from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.calling import (
     BadArgumentsError,
     Failed,
+    StoppedError,
     WholeTuple,
     arguments_for_next,
     call,
     call_batch,
+    in_short,
     is_plain,
+    pickled,
     unwrapped,
 )
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.functions import Functions
+from ray_sched.executor.generators import Generators
 from ray_sched.executor.history import History
 from ray_sched.executor.lattices import clock_of, revealed
 from ray_sched.executor.missing_keys import MissingKeys
 from ray_sched.executor.outbox import Outbox
+from ray_sched.executor.prints import Prints
 from ray_sched.executor.reports import Reports
 from ray_sched.executor.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.lattices import Lattice
@@ -64,9 +81,10 @@ from ray_sched.wire.codec import SHARED
 from ray_sched.wire.ports import CONTINUATION, Layout, tcp
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
-
-NO_ERROR: Final = ("", "")
+_UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))
+"""What generators and async functions return."""
+_STARTED: Final = object()
+"""Stands for the result of a call that goes on in the event loop."""
 
 
 class _NotSharedError(Exception):
@@ -78,14 +96,11 @@ class _NotRegisteredError(Exception):
 
 
 class _KeysMissingError(Exception):
-    """The function did not run, because arguments refer to keys that do not exist yet."""
+    """The function did not run, because arguments refer to keys that do not exist yet. Without keys, it
+    has to wait for async calls."""
 
     def __init__(self, keys: Sequence[str]) -> None:
         self.keys = keys
-
-
-class _CancelledError(Exception):
-    """The call was cancelled before this function started."""
 
 
 class Runner:
@@ -103,6 +118,11 @@ class Runner:
         self,
         *,
         functions: Functions,
+        async_calls: AsyncCalls,
+        generators: Generators,
+        prints: Prints,
+        load: ExecutorLoad,
+        shows_arguments: bool,
         cache: ValueCache,
         outbox: Outbox,
         answers: Answers,
@@ -116,15 +136,18 @@ class Runner:
         rng: random.Random,
         history: History,
         place: str,
-        arrive: Callable[[TriggerArrived], None],
+        arrive: Callable[[TriggerArrived | KeysExist], None],
         unlocked: AbstractContextManager[object],
         remembered: int,
     ) -> None:
         self.runs = RunLog(remembered)
         self.errors = 0
         """Requests that were answered with an error."""
-        self._error = NO_ERROR
-        """The error and the traceback of the request that is being answered."""
+        self._async_calls = async_calls
+        self._generators = generators
+        self._prints = prints
+        self._load = load
+        self._shows_arguments = shows_arguments
         self._history = history
         self._functions = functions
         self._cache = cache
@@ -160,6 +183,8 @@ class Runner:
             if request.once:
                 self._answers.link(request.answer_to, request.once)
         results = self._results(run, dependencies)
+        if results[0] is _STARTED:
+            return (True,)
         first = requests[0]
         while first.following and not isinstance(results[0], Failed):
             assert isinstance(first, DagRequest)
@@ -192,13 +217,19 @@ class Runner:
 
     def _log_run(self, request: Request, run_s: float) -> None:
         self._reports.function_ran(request.function, run_s)
-        self.log_run(request, run_s, self._error)
-        self._error = NO_ERROR
+        self.log_run(request, run_s, request.error)
 
     def log_run(self, request: Request, run_s: float, failed: tuple[str, str]) -> None:
         """Add a run that ends now to `runs`. For `failed` see `RunLog.add`."""
         dag = request.schedule.dag.name if isinstance(request, DagRequest) else ""
-        self.runs.add(request.id, request.function, dag, time.time(), run_s, failed)
+        function, error = request.function, failed[0]
+        self.runs.add(request.id, function, dag, time.time(), run_s, failed, request.shown)
+        if not error:
+            self._load.ended.append((function, 1, 0))
+        elif error != RETURNED and not error.startswith(CANCELLED):
+            self._load.ended.append((function, 0, 1))
+        if self._prints.open and (error or not request.following):
+            self._prints.end(request.answer_to.call_id)
 
     # --- arguments and calls ---
 
@@ -211,6 +242,14 @@ class Runner:
                 library = self._functions.library_of(run.function)
             except FunctionNotFoundError as error:
                 raise _NotRegisteredError(str(error)) from error
+            is_async = isinstance(first, CallRequest) and getattr(function, "is_async", False)
+            if (
+                self._async_calls.all
+                and not is_async
+                and _may_wait(run)
+                and not self._async_calls.admits(run.function)
+            ):
+                raise _KeysMissingError(())
             spreads = not run.batched and not is_plain(function)
             prepared = [self._arguments(request, spreads) for request in run.requests]
             self._resolve(prepared, run, dependencies)
@@ -219,17 +258,67 @@ class Runner:
         good = [arguments for arguments in prepared if not isinstance(arguments, Failed)]
         if not good:
             return prepared
+        self._prints.set_level(first.prints)
         with self._unlocked:
             if run.batched:
                 results = iter(call_batch(function, library, good))
                 return [item if isinstance(item, Failed) else next(results) for item in prepared]
             message = first.call if isinstance(first, CallRequest) else first.schedule
             keywords = first.call.arguments.keywords if isinstance(first, CallRequest) else ()
-            with spans.of_run(run.function, message.traceparent, _is_first(first)) as on_error:
+            if self._shows_arguments:
+                first.shown = in_short(good[0], keywords)
+            traceparent = "" if is_async else message.traceparent
+            with spans.of_run(run.function, traceparent, _is_first(first)) as on_error:
                 result = call(function, library, good[0], keywords, is_checked=message.as_json)
+                if type(result) in _UNFINISHED:
+                    result = self._continued(first, result)
                 if on_error and isinstance(result, Failed):
                     on_error(result.error)
-            return [result]
+        if type(result) is CoroutineType and isinstance(first, CallRequest):
+            self._async_calls.start(
+                first, result, partial(self._finish_async, first, dependencies[0], time.monotonic())
+            )
+            return [_STARTED]
+        return [result]
+
+    def completed(self, result: Any) -> Any:
+        """Return the items of a generator, the result of a coroutine, and other results as they are."""
+        if type(result) not in _UNFINISHED:
+            return result
+        return list(result) if type(result) is GeneratorType else self._async_calls.wait_for(_awaited(result))
+
+    def _continued(self, request: Request, unfinished: Any) -> Any:
+        """Return the result of a generator or an async function, a `Failed`, or a coroutine for the loop."""
+        try:
+            if isinstance(request, CallRequest) and type(unfinished) is not GeneratorType:
+                return self._in_loop(request, unfinished)
+            if isinstance(request, CallRequest) and request.call.stream:
+                self._generators.send(request, unfinished)
+                return []
+            result = self.completed(unfinished)
+        except BaseException as error:
+            return Failed(error)
+        return WholeTuple(result) if type(result) is tuple else result
+
+    async def _in_loop(self, request: CallRequest, unfinished: Any) -> Any:
+        with spans.of_run(request.function, request.call.traceparent, True) as on_error:
+            try:
+                if request.call.stream and type(unfinished) is AsyncGeneratorType:
+                    await self._generators.send_async(request, unfinished)
+                    return []
+                return await _awaited(unfinished)
+            except BaseException as error:
+                if on_error:
+                    on_error(error)
+                return Failed(error)
+
+    def _finish_async(
+        self, request: CallRequest, dependencies: Dependencies, began: float, result: Any
+    ) -> None:
+        run_s = time.monotonic() - began
+        request.is_long = run_s >= LONG_CALL_S
+        self._finish(request, result, dependencies)
+        self._log_run(request, run_s)
 
     def _arguments(self, request: Request, spreads: bool) -> list[Any] | Failed:
         """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
@@ -237,7 +326,7 @@ class Runner:
         arguments: list[Any] = []
         try:
             if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
-                raise _CancelledError
+                raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
             with self._unlocked:
                 for value in request.arguments:
                     argument = _argument(value)
@@ -270,6 +359,8 @@ class Runner:
             references = [each for each in arguments if isinstance(each, CloudburstReference)]
             try:
                 if missing := [each.key for each in references if found[each.key] is None]:
+                    if any(key.startswith(SHARED_VALUES) for key in missing):
+                        raise gone()
                     self._missing_keys.check(run.requests[index], missing)
                     raise _KeysMissingError(missing)
                 values: dict[tuple[str, bool], Any] = {}
@@ -286,6 +377,9 @@ class Runner:
 
     def _wait_for_keys(self, request: Request, keys: Sequence[str], dependencies: Dependencies) -> None:
         """Let a request run again when these keys exist."""
+        if not keys:
+            self._arrive(KeysExist(request))
+            return
         if not request.missed_at:
             request.missed_at = time.monotonic()
             self._history.request(request, "{} waits for the key {}", keys[0])
@@ -327,17 +421,16 @@ class Runner:
             self._history.request(request, "{} is done", at=done_at)
         except _NotRegisteredError as error:
             self._history.request(request, "{} failed: FunctionNotFoundError")
-            self._error = str(error), ""
+            request.error = str(error), ""
             self._fail(request, NOT_FOUND)
         except _NotSharedError:
             self._history.request(request, "{} has arguments on another machine")
-            self._error = RETURNED, ""
+            request.error = RETURNED, ""
             self._fail(request, failure("has arguments on another machine", cause=cb.RemoteError.NOT_SHARED))
-        except _CancelledError:
-            self._history.request(request, "{} was cancelled")
-            reason = f"{CANCELLED} before it started"
-            self._error = reason, ""
-            self._fail(request, failure(reason, cause=cb.RemoteError.CANCELLED))
+        except StoppedError as error:
+            self._history.request(request, "{} {}", str(error))
+            request.error = str(error), ""
+            self._fail(request, failure(str(error), cause=error.cause))
         except BaseException as error:
             self._fail(request, self._error_value(request, error))
         return True
@@ -353,14 +446,14 @@ class Runner:
         is_bad_call = isinstance(error, BadArgumentsError)
         self._functions.explain(error)
         with self._unlocked:
-            message, pickled, traceback = parts_of(error)
+            message, exception, traceback = parts_of(error)
             if is_bad_call:  # no code of the user raised it
                 traceback = ""
-            self._error = f"{name}: {message}", traceback
+            request.error = f"{name}: {message}", traceback
             return failure(
                 message,
                 cause=cb.RemoteError.BAD_ARGUMENTS if is_bad_call else cb.RemoteError.RAISED,
-                pickled=pickled,
+                pickled=exception,
                 traceback=traceback,
                 function=request.function,
             )
@@ -368,13 +461,15 @@ class Runner:
     def _answer(
         self, request: Request, value: bytes, result: Any, dependencies: Dependencies, *, as_json: bool
     ) -> None:
-        if request.is_long:
+        if request.is_long and not (isinstance(request, CallRequest) and request.is_streamed):
             self._keep(request, value, result)
         to, as_set = request.answer_to, None
         if isinstance(result, set) and not to.reply_to and not as_json:  # original clients expect this
             with self._unlocked:
                 as_set = set_lattice(result)
-        self._answers.result(to, value, dependencies, request.entry, request.is_temporary, as_set)
+        self._answers.result(
+            to, _with_items(request, value), dependencies, request.entry, request.is_temporary, as_set
+        )
 
     def _keep(self, request: Request, value: bytes, result: Any) -> None:
         """Keep a result whose serialized form is sent to the caller. Other programs may read it, which have
@@ -388,7 +483,9 @@ class Runner:
         self.errors += 1
         if request.is_long:
             self._answers.keep(request.answer_to, error)
-        self._answers.error(request.answer_to, error, request.entry, request.is_temporary)
+        self._answers.error(
+            request.answer_to, _with_items(request, error), request.entry, request.is_temporary
+        )
 
     def _as_json(self, result: Any) -> bytes:
         with self._unlocked:
@@ -407,8 +504,8 @@ class Runner:
         )
         with self._unlocked:
             if not is_shared:
-                return _pickled(partial(dumps, by_name=by_name), unwrapped(result))
-            value = _pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))
+                return pickled(partial(dumps, by_name=by_name), unwrapped(result))
+            value = pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))
         if value.shared:
             self._answers.note_file(value.shared)
         return value.SerializeToString(deterministic=True)
@@ -464,7 +561,7 @@ class Runner:
         trigger = cb.DagTrigger(id=request.id, source=request.function)
         with self._unlocked:
             convert = partial(to_value, by_name=GENERATED_MARK in request.function)
-            trigger.arguments.values.extend([_pickled(convert, each) for each in arguments_for_next(result)])
+            trigger.arguments.values.extend([pickled(convert, each) for each in arguments_for_next(result)])
         if isinstance(result, WholeTuple):
             trigger.arguments.values[0].whole = True
         if request.schedule.consistency != cb.NORMAL:
@@ -489,11 +586,22 @@ def _argument(value: cb.Value) -> Any:
         raise
 
 
-def _pickled(convert: Callable[[Any], T], result: Any) -> T:
-    try:
-        return convert(result)
-    except Exception as error:
-        raise BadMessageError(f"the result cannot be pickled: {type(error).__name__}: {error}") from error
+async def _awaited(unfinished: Any) -> Any:
+    return await unfinished if type(unfinished) is CoroutineType else [item async for item in unfinished]
+
+
+def _with_items(request: Request, value: bytes) -> bytes:
+    """Add to a serialized result how many items were sent before it."""
+    if isinstance(request, CallRequest) and request.is_streamed:
+        return value + cb.Value(items=request.items).SerializeToString()
+    return value
+
+
+def _may_wait(run: Run) -> bool:
+    """Return whether the run can go back to the queue, and no function waits for it."""
+    first = run.requests[0]
+    is_single = isinstance(first, CallRequest) or (first.reference.type == cb.REGULAR and not first.given)
+    return is_single and not first.depth
 
 
 def _address(sink: Sink, layout: Layout) -> str:

@@ -60,6 +60,7 @@ class RunningFunctions:
         """Those that wait are included."""
         self._lock = lock
         self._waiting_depths = load.waits
+        self._load = load
         self._report = report
         self._wake = wake
         self._work_while = work_while
@@ -75,7 +76,7 @@ class RunningFunctions:
     @property
     def least_depth(self) -> int:
         """How deep a call must be to run now."""
-        return max(self._waiting_depths) + 1 if self._waiting_depths else 0
+        return self._load.least_depth
 
     def begin(self, run: Run) -> RunningFunction:
         """Add a function that starts now."""

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -27,6 +28,7 @@ from ray_sched.executor.history import History
 from ray_sched.executor.io_thread import IoThread
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.run_thread import RunThread
+from ray_sched.executor.running import RunningFunction
 from ray_sched.observe.logs import entry_logger
 from ray_sched.wire.kinds import CPU
 
@@ -86,6 +88,10 @@ class ExecutorServer:
         """Return its address, its functions, what it is doing, and its counters."""
         parts, run_thread = self._parts, self._run_thread
         now = time.monotonic()
+        tasks = [
+            RunningFunction(call.request.function, (call.request,), call.request.depth, call.began, math.inf)
+            for call in parts.async_calls.all.copy()
+        ]
         return {
             "ip": self.ip,
             "tid": self.tid,
@@ -96,11 +102,13 @@ class ExecutorServer:
             "doing": [
                 {
                     "function": function.function,
+                    "id": function.requests[0].id,
+                    "arguments": function.requests[0].shown,
                     "program": program_of(function.requests[0].answer_to.call_id),
                     "seconds": round(now - function.began, 3),
                     "waits_for_a_call": function.waiting_threads > 0,
                 }
-                for function in run_thread.running.all.copy()
+                for function in (*run_thread.running.all, *tasks)
             ],
             "queued": parts.queue.queued,
             "waiting": parts.queue.waiting,
@@ -110,6 +118,10 @@ class ExecutorServer:
             "bad_messages": parts.receiver.bad_messages,
         }
 
+    def prints(self, call_id: str) -> list[str]:
+        """As `Prints.of`."""
+        return self._parts.prints.of(call_id)
+
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """As `RunLog.after`."""
         return self._parts.runner.runs.after(number, most)
@@ -118,9 +130,9 @@ class ExecutorServer:
     def idle_s(self) -> float:
         """Seconds since the executor last had work."""
         queue, reports = self._parts.queue, self._parts.reports
-        if queue.queued or queue.waiting or reports.utilization.working:
+        if queue.queued or queue.waiting or reports.utilization.working or self._parts.async_calls.all:
             return 0.0
-        return time.monotonic() - self._run_thread.last_work
+        return time.monotonic() - max(self._run_thread.last_work, self._parts.async_calls.ended_at)
 
     def depart(self, is_last: bool) -> None:
         """Take no more pins, finish all work, and leave. `is_last`: the group sends no further calls."""

@@ -2,6 +2,7 @@
 
 Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
 Before that, the call is answered with an error, and the callers of queued calls are asked to send them again.
+Async functions are cancelled instead (see `async_calls.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Final
 from ray_sched.core.run_log import ALL, CANCELLED
 from ray_sched.executor import saved_runs
 from ray_sched.executor.answers import LONG_CALL_S
+from ray_sched.executor.calling import StoppedError
+from ray_sched.executor.generators import UNREAD
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.run_thread import RunThread
 from ray_sched.executor.running import RunningFunction
@@ -45,8 +48,28 @@ class TimeLimits:
                 self._stop(function, f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
             elif now >= function.ends_at:
                 limit_s = max(request.time_limit_s for request in function.requests)
-                words = f"ran for longer than its time limit, {limit_s:g} s"
-                self._stop(function, words, cb.RemoteError.TIME_LIMIT)
+                self._stop(function, _too_long(limit_s), cb.RemoteError.TIME_LIMIT)
+        if self._parts.async_calls.all:
+            self._check_async(now)
+
+    def _check_async(self, now: float) -> None:
+        parts = self._parts
+        for call in parts.async_calls.all.copy():
+            id, limit_s = call.request.id, call.request.time_limit_s
+            if parts.arrivals.cancelled.has(id, call.began):
+                error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
+            elif parts.generators.unread.has(id, call.began):
+                error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
+            elif limit_s and now - call.began >= limit_s:
+                error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
+            else:
+                continue
+            with parts.lock:
+                parts.async_calls.stop(call, error)
+                is_stuck = parts.async_calls.is_stuck(call, now)
+            if is_stuck:
+                call.stopped_at = math.inf
+                self._exit(call.request.function)
 
     def _stop(self, function: RunningFunction, reason: str, cause: cb.RemoteError.Cause) -> None:
         parts, function.ends_at = self._parts, math.inf
@@ -63,7 +86,16 @@ class TimeLimits:
             for request in function.requests:
                 parts.runner.log_run(request, run_s, (reason, ""))
             saved_runs.save(parts.runs_path, parts.runner.runs.after(ALL))
+        self._exit(function.function)
+
+    def _exit(self, function: str) -> None:
+        parts = self._parts
+        parts.reports.status()
         parts.answers.await_writes(parts.config.kvs.timeout_s)
-        logger.warning("executor %s ends to stop function %s", parts.place, function.function)
+        logger.warning("executor %s ends to stop function %s", parts.place, function)
         parts.stopping.wait(SEND_S)
         self._exit_process()
+
+
+def _too_long(limit_s: float) -> str:
+    return f"ran for longer than its time limit, {limit_s:g} s"

@@ -10,7 +10,7 @@ from typing import Any
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.request_builders import check_name
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State, set_lattice
-from ray_sched.errors import BadMessageError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError
 from ray_sched.executor.lattices import revealed
 from ray_sched.executor.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
@@ -49,6 +49,8 @@ class UserLibrary:
         self._send = send
         self._inbox = inbox
         self._receive = receive
+        self.completed: Callable[[Any], Any] = lambda result: result
+        """Returns the items of a generator, and the result of a coroutine. For the functions of DAGs."""
 
     def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
         """Return the value of a key, or None. For a list of keys, return a dictionary.
@@ -68,6 +70,13 @@ class UserLibrary:
         """Store a value, and return True. Raises as `get` does, and what pickling the value raises."""
         self._kvs.put_bytes(check_name("a key", key), dumps(value))
         return True
+
+    def read(self, key: str) -> Any:
+        """As `get`, but raises KeyMissingError if the key does not exist."""
+        value = self.get(key)
+        if value is None and self._kvs.get(key) is None:
+            raise KeyMissingError(f"the key-value store has no key {key!r}")
+        return value
 
     def counter(self, key: str) -> Counter:
         """Return a shared counter, as `Client.counter` does. `set` and `dict` are similar."""

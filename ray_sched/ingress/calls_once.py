@@ -25,7 +25,7 @@ REMEMBERED_S: Final = 3600.0
 MAX_REMEMBERED: Final = 1_000_000
 MAY_DIFFER: Final = (
     "attempt", "client_id", "depth", "function_args", "id", "name", "output_key", "priority", "reply_to",
-    "response_address", "time_limit_ms", "traceparent",
+    "response_address", "time_limit_ms", "traceparent", "prints",
 )  # fmt: skip
 """Fields in which two calls of a DAG with the same key may differ."""
 

@@ -21,6 +21,7 @@ from ray_sched.cluster.messages import (
     StatusReceived,
 )
 from ray_sched.config import Config
+from ray_sched.core.call_counts import CallCounts
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executor_table import ExecutorTable
@@ -55,6 +56,7 @@ class ExecutorUpdates:
         """Set when all executors and DAGs are known."""
         self._warnings = RateLimitedWarnings(log)
         self._table = ExecutorTable(config)
+        self._call_counts = CallCounts()
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. Its calls may still run."""
 
@@ -75,6 +77,13 @@ class ExecutorUpdates:
             if (executor := self._table.executors.get(address)) is not None:
                 executor.utilization = message.busy
             self._dispatcher.on_load(address, message, now)
+            for ended in message.ended:
+                self._call_counts.add(ended.function, ended.done, ended.failed)
+            if message.died:  # the executor's journal does not have their functions
+                died = set(message.died)
+                for decision in self._dispatcher.decisions.after(0.0, self._config.constants.remembered):
+                    if decision.id in died:
+                        self._call_counts.add(decision.name, 0, 1)
             if message.HasField("done_s") and self._dispatcher.has_received_all(message):
                 self._lost.done(address, now - message.done_s)
         else:

@@ -25,7 +25,7 @@ from ray_sched.core.dispatch import CALL, SCHEDULE, Dispatched, Dispatcher
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
 from ray_sched.core.policies import load_policy
-from ray_sched.core.programs import Program, ProgramFile, Programs, is_program
+from ray_sched.core.programs import Program, ProgramFile, Programs, detached, is_program, program_of
 from ray_sched.core.run_log import CANCELLED
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
@@ -139,6 +139,9 @@ class IngressCore(ExecutorUpdates):
         """Find out whose addresses refuse connections, and then call `_programs.refused`."""
         raise NotImplementedError
 
+    def _remove_shared(self, program: str) -> None:
+        """Remove the values that a program has shared."""
+
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
         self._table.age(now)
@@ -153,6 +156,8 @@ class IngressCore(ExecutorUpdates):
         for program in self._programs.dead(now):
             log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
             self._cancel(cb.FunctionCall(id=program, cancel=cb.RUNNING), now)
+            if not any(program_of(call.to[0]) == detached(program) for call in self._dispatcher.waiting):
+                self._remove_shared(program)
         check = self._lost.next_check(now)
         if check is not None:
             self._check_calls(check)
@@ -274,13 +279,19 @@ class IngressCore(ExecutorUpdates):
     def _cancel(self, cancel: cb.FunctionCall, now: float) -> bytes:
         """Cancel the call with that id, or all calls of the program with that id. The reply says whether one
         was still queued."""
+        if cancel.locations:  # the reader of a stream knows its executor
+            ip, _, tid = cancel.locations[0].rpartition(":")
+            known = self._table.executors.get((ip, int(tid[:9]))) if tid.isdecimal() else None
+            if known is not None and known.is_ours:
+                self.out.put(known.address, CALL, cancel.SerializeToString())
+            return cb.GenericResponse().SerializeToString()
         waiting = self._dispatcher.waiting.cancel(cancel.id)
         for call in waiting:
             self._once.cancelled(call.to[0])
         self.cancelled.extend(waiting)
         self._fail_until = now + HOLD_S
         self.fail_cancelled(now)
-        if cancel.cancel == cb.RUNNING and (not waiting or is_program(cancel.id)):
+        if cancel.cancel in (cb.RUNNING, cb.STREAM) and (not waiting or is_program(cancel.id)):
             self._once.cancelled(cancel.id)
             message = cancel.SerializeToString()  # to all executors, because any of them may have the call
             for executor in self._table.executors.values():

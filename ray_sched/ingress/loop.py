@@ -28,10 +28,12 @@ from ray_sched.cluster.messages import Known
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.cluster.runtime_folder import runtime_file
 from ray_sched.config import Config
+from ray_sched.core.destination import SHARED_VALUES
 from ray_sched.core.lost_calls import Check, SuspectCall
 from ray_sched.core.programs import Program, program_of
 from ray_sched.core.updates import Update
 from ray_sched.core.waiting_calls import WaitingCall
+from ray_sched.errors import RaySchedError
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.connections import Connections
 from ray_sched.ingress.executor_sender import ExecutorSender
@@ -48,6 +50,7 @@ from ray_sched.ingress.request_ports import (
     reply_to,
     request_handler,
 )
+from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.record_file import PendingRecords
 from ray_sched.wire import internal_pb2, ports
@@ -56,7 +59,7 @@ from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.local import AnySocket, LocalSocket
 from ray_sched.wire.readiness import Readiness
 from ray_sched.wire.sockets import bind, receive_request, refuses
-from ray_sched.wire.versions import Versions
+from ray_sched.wire.versions import ONLY_OURS, Versions
 
 log = logging.getLogger(__name__)
 
@@ -174,6 +177,7 @@ class IngressLoop(IngressCore):
             "waiting_calls": self.waiting_calls,
             "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
             "held_messages": self.out.held,
+            "calls_by_function": self._call_counts.by_function(waiting),
             "waiting_by_program": dict(Counter(program_of(call.to[0]) for call in waiting)),
             "program_names": dict(self._programs.names),
         }
@@ -336,7 +340,12 @@ class IngressLoop(IngressCore):
             self._programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
         if body == WANTS_REASON:
             socket, envelope, _ = peer
-            self._reply((socket, envelope, True), reply._replace(reason=self._versions))
+            config, executors = self._config, self._table.executors.values()
+            is_ours = (
+                config.standalone and config.kvs.host == "embedded" and all(e.is_ours for e in executors)
+            )
+            about = f"{self._versions} {ONLY_OURS}" if is_ours else self._versions
+            self._reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply
 
@@ -386,6 +395,16 @@ class IngressLoop(IngressCore):
                     self.mailbox.put(partial(self._programs.refused, program.id))
 
         threading.Thread(target=check, name="programs", daemon=True).start()
+
+    def _remove_shared(self, program: str) -> None:
+        def remove() -> None:
+            with (
+                contextlib.suppress(RaySchedError),
+                contextlib.closing(KvsClient.of_group(self._config)) as kvs,
+            ):
+                kvs.remove(f"{SHARED_VALUES}{program}/")  # otherwise they expire
+
+        threading.Thread(target=remove, name="shared-values", daemon=True).start()
 
     def _on_checked(self, succeeded: bool, still_open: Sequence[SuspectCall]) -> None:
         self.mailbox.put(lambda now: self._lost.checked(succeeded, still_open, now))

@@ -182,7 +182,10 @@ class KvsClient:
 
     def remove(self, key: str) -> None:
         """Remove the key, whatever it holds. Anna cannot do that, and stores an empty value."""
-        self._wait(self._submit(write(Operation.remove(key, self.last_write(key, b"")))))
+        self._wait(self.remove_future(key))
+
+    def remove_future(self, key: str) -> Future[None]:
+        return self._submit(write(Operation.remove(key, self.last_write(key, b""))))
 
     def get_bytes(self, key: str) -> bytes | None:
         """Return the value of a last-writer-wins key; None if the key does not exist."""

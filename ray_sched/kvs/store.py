@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
-from ray_sched.core.destination import RESULTS
+from ray_sched.core.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
@@ -188,7 +188,7 @@ class Store:
             self._batch.rows.setdefault(key, {}).update(change.rows)
             self.on_change(key)
         self._discard_unless(value.lattice if isinstance(value, Single) else None, before, lattice)
-        if change is not None or replaces:
+        if change is not None or replaces or key.startswith(SHARED_VALUES):
             self._set_expiry(key, self._clock() + ttl_s if ttl_s else None)
             self._limit(key)
 
@@ -197,6 +197,9 @@ class Store:
         if self._batch is None:
             with self.batch():
                 self.remove(key)
+        elif key.startswith(SHARED_VALUES) and key.endswith("/") and key not in self._values:
+            for below in [each for each in self._expiries if each.startswith(key)]:
+                self.remove(below)
         elif (value := self._values.get(key)) is not None:
             self._add_bytes(-_key_bytes(key) - value.bytes)
             self._set(self._values, key, None)

@@ -117,7 +117,7 @@ class _Pages:
         if traceparent := request.headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.call(call, timeout_s)
+            return await self._calls.call(call, timeout_s, request.headers.get("accept", ""))
         call_id = await self._calls.start(call)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
@@ -213,7 +213,7 @@ class _Pages:
     async def recent_calls(self, request: Request) -> Response:
         query = request.query_params
         limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
-        wanted = query.get("search", ""), query.get("name", ""), limit
+        wanted = query.get("search", ""), query.get("name", ""), limit, query.get("state", "")
         return JSONResponse({"calls": await self._ask(self._recent.latest, *wanted)})
 
     async def recent_call(self, request: Request) -> Response:

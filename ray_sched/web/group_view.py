@@ -53,6 +53,10 @@ class GroupView:
             role: found for role, found in self._attached().why(name).items() if isinstance(found, ActorTrace)
         }
 
+    def prints(self, call_id: str) -> list[str]:
+        """As `Group.prints`."""
+        return self._attached().prints(call_id)
+
     def samples(self) -> dict[str, list[Sample]]:
         """Return the metrics of the actors, by role."""
         return self._ask("samples", dict.fromkeys(_WITH_METRICS, ()))

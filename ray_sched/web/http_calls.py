@@ -11,7 +11,7 @@ import base64
 import concurrent.futures
 import json
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response
@@ -20,6 +20,7 @@ from ray_sched.client.calls import Calls
 from ray_sched.client.connection import Connection
 from ray_sched.client.future import Future, payload_of
 from ray_sched.client.replies import response_in
+from ray_sched.client.streams import Items
 from ray_sched.config import Config
 from ray_sched.core.destination import ONCE
 from ray_sched.core.registry import arguments_of
@@ -27,6 +28,7 @@ from ray_sched.core.run_log import CANCELLED
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.values import error_in
+from ray_sched.web.item_responses import ItemResponse
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -142,14 +144,24 @@ def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
         _check(value, "the call")
     except ProblemError as problem:
         return _failed(call_id, problem)
-    if value.type == cb.BYTES:
-        encoded = base64.b64encode(value.body).decode()
-        return {
-            "id": call_id,
-            "state": "done",
-            "result": f"data:{content_type_of(value.body)};base64,{encoded}",
-        }
-    return {"id": call_id, "state": "done", "result": json.loads(value.body)}
+    return {"id": call_id, "state": "done", "result": json.loads(_json_of(value))}
+
+
+def _json_of(value: cb.Value) -> bytes:
+    if value.type != cb.BYTES:
+        return value.body
+    return b'"data:%s;base64,%s"' % (content_type_of(value.body).encode(), base64.b64encode(value.body))
+
+
+async def _as_json(item: bytes | None, items: Items) -> AsyncIterator[bytes]:
+    """Yield this item and the further ones. Raises ProblemError."""
+    try:
+        while item is not None:
+            yield _json_of(parse(cb.Value, item))
+            item = await items.take_async()
+        _check(parse(cb.Value, items.future.raw(0)), items.future.what)
+    except RaySchedError as error:
+        raise problem_of(error) from None
 
 
 def _check(value: cb.Value, what: str) -> None:
@@ -182,19 +194,28 @@ class HttpCalls:
     def kvs(self) -> KvsClient:
         return self._kvs
 
-    async def call(self, call: Call, timeout_s: float | None) -> Response:
-        """Call, and return the answer with the result.
+    async def call(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
+        """Call, and return the answer with the result, or with the items of a generator.
 
         A call that has not started after `timeout_s` seconds is cancelled. Raises ProblemError.
         """
-        future = self._send(call)
-        if not await _is_done(future, timeout_s):
-            self._calls.cancel(future.id, force=False, timeout_s=_REQUEST_S)
-            raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s")
+        items = self._calls.new_items()
+        future = self._send(call, items=items)
         try:
-            return response_of(parse(cb.Value, future.raw(0)), future.what)
+            first = await (
+                items.take_async() if timeout_s is None else asyncio.wait_for(items.take_async(), timeout_s)
+            )
+            if first is None:
+                value = parse(cb.Value, future.raw(0))
+                response = response_of(value, future.what)
+                if not value.HasField("items"):
+                    return response
+            return ItemResponse(_as_json(first, items), items.close, accept)
         except RaySchedError as error:
             raise problem_of(error) from None
+        except asyncio.TimeoutError:
+            items.close()
+            raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
     async def start(self, call: Call) -> str:
         """Call without waiting for the result, and return the call's id. Raises ProblemError."""
@@ -249,9 +270,9 @@ class HttpCalls:
         self._connection.close()
         self._kvs.close()
 
-    def _send(self, call: Call, *, is_stored: bool = False) -> Future[Any]:
+    def _send(self, call: Call, *, is_stored: bool = False, items: Items | None = None) -> Future[Any]:
         try:
-            return self._calls.send(call, _REQUEST_S, is_stored=is_stored)
+            return self._calls.send(call, _REQUEST_S, is_stored=is_stored, items=items)
         except RaySchedError as error:
             raise problem_of(error) from None
 

@@ -117,7 +117,8 @@ class Live:
             status.get(role, {}) for role in (names.SCHEDULER, names.INGRESS, names.POLICY)
         )
         registered = [name for name in scheduler.get("functions", []) if GENERATED_MARK not in name]
-        functions = dict.fromkeys([*self._functions, *registered[:_SHOWN]])
+        counts = ingress.get("calls_by_function", {})
+        functions = dict.fromkeys([*self._functions, *counts, *registered[:_SHOWN]])
         dags, callable_ones = scheduler.get("dags", {}), set(registered)
         signatures = self._signatures_of([*functions, *map(arguments_of, dags)])
         return {
@@ -136,6 +137,7 @@ class Live:
             "functions": [
                 {"name": name, "signature": signatures.get(name, {}).get("text", "")}
                 | {"is_callable": name in callable_ones}
+                | counts.get(name, {"done": 0, "waiting": 0, "failed": 0})
                 | self._rates(self._functions, name, now)
                 for name in functions
             ],
@@ -160,7 +162,9 @@ _NOTHING: Final = Window()
 
 def _executor(executor: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
     """Return what the Ingress and the executor itself say of an executor."""
-    running = [{"function": run["function"], "seconds": run["seconds"]} for run in own.get("doing", [])]
+    running = [
+        {"function": title(run["function"]), "seconds": run["seconds"]} for run in own.get("doing", [])
+    ]
     is_busy = running or executor["open_runs"]
     return {
         "address": executor["address"],

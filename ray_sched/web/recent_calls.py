@@ -41,11 +41,13 @@ class RecentCalls:
         if len(self._cancelled) > _CANCELLED:
             self._cancelled.popitem(last=False)
 
-    def latest(self, search: str, name: str, limit: int) -> list[dict[str, Any]]:
+    def latest(self, search: str, name: str, limit: int, state: str = "") -> list[dict[str, Any]]:
         """Return the latest calls that have the text in their id, name, executor or error; with a name, only
-        those of this function or DAG."""
+        those of this function or DAG; with a state, only those in it."""
         found, text = [], search.lower()
-        for call, _ in self._joined(_ALL if search or name else limit + _SPARE):
+        for call, _ in self._joined(_ALL if search or name or state else limit + _SPARE):
+            if state not in ("", call["state"]):
+                continue
             fields = (call[field] for field in ("id", "name", "executor", "error"))
             if name in ("", call["name"]) and (not text or any(text in field.lower() for field in fields)):
                 found.append(call)
@@ -61,6 +63,7 @@ class RecentCalls:
         for call, runs in self._joined(_ALL):
             if call["id"] == call_id:
                 call["steps"] = _steps(call, runs)
+                call["prints"] = self._view.prints(call_id)
                 call["events"] = sorted(events, key=lambda event: event["time"])
                 return call
         return None
@@ -98,6 +101,7 @@ def join(
         is_cut = len(found) == MAX_RETURNED
         known_since[address] = found[0].began_unix_s if is_cut else status[role]["started_at"]
     dags = status.get(names.SCHEDULER, {}).get("dags", {})
+    running = {run["id"]: run["arguments"] for answer in status.values() for run in answer.get("doing", [])}
     joined: list[tuple[dict[str, Any], Runs]] = []
     for call in sorted(calls, key=lambda call: call.came_at, reverse=True):
         own = sorted(by_id.get(call.id, []), key=lambda item: item[1].began_unix_s)
@@ -115,12 +119,13 @@ def join(
             state = "done"
         else:  # without a run it runs, or has run before what the executor remembers
             was_before = any(call.sent_at < known_since.get(executor, now) for executor in call.executors)
-            state = "done" if was_before else "running"
+            state = "done" if was_before and call.id not in running else "running"
         ran_s = max(run.began_unix_s + run.run_s for _, run in own) - own[0][1].began_unix_s if own else None
         row = {
             "id": call.id,
             "name": title(call.name),
             "state": state,
+            "arguments": own[0][1].arguments if own else running.get(call.id, ""),
             "came_at": call.came_at,
             "waited_ms": round(((call.sent_at or now) - call.came_at) * 1000, 3),
             "ran_ms": None if ran_s is None else round(ran_s * 1000, 3),

@@ -46,6 +46,8 @@ class Cancel(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DO_NOT: _ClassVar[Cancel]
     WAITING: _ClassVar[Cancel]
     RUNNING: _ClassVar[Cancel]
+    STREAM: _ClassVar[Cancel]
+    NOT_YET: _ClassVar[Cancel]
 REGULAR: ExecutionType
 MULTIEXEC: ExecutionType
 DEFAULT: SerializerType
@@ -68,6 +70,8 @@ STORAGE: CallSource
 DO_NOT: Cancel
 WAITING: Cancel
 RUNNING: Cancel
+STREAM: Cancel
+NOT_YET: Cancel
 
 class Function(_message.Message):
     __slots__ = ("name", "body", "expires", "signature", "program", "kind")
@@ -124,7 +128,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "items")
     BODY_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +138,8 @@ class Value(_message.Message):
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     NAMED_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
+    DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
     body: bytes
     type: SerializerType
     whole: bool
@@ -143,7 +149,9 @@ class Value(_message.Message):
     sources: bytes
     named: bytes
     variables: _containers.RepeatedCompositeFieldContainer[Variable]
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ...) -> None: ...
+    data_bytes: int
+    items: int
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., items: _Optional[int] = ...) -> None: ...
 
 class Arguments(_message.Message):
     __slots__ = ("values", "keywords", "hash")
@@ -156,7 +164,7 @@ class Arguments(_message.Message):
     def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
-    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "number", "depth", "code", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind")
+    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "number", "depth", "code", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +187,9 @@ class FunctionCall(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     MEANING_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
     name: str
     request_id: int
     arguments: Arguments
@@ -201,7 +212,26 @@ class FunctionCall(_message.Message):
     traceparent: str
     meaning: str
     kind: str
-    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    prints: int
+    stream: bool
+    read: int
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ...) -> None: ...
+
+class Progress(_message.Message):
+    __slots__ = ("source", "number", "item", "lines", "is_last", "answer")
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ITEM_FIELD_NUMBER: _ClassVar[int]
+    LINES_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_FIELD_NUMBER: _ClassVar[int]
+    source: str
+    number: int
+    item: bytes
+    lines: _containers.RepeatedScalarFieldContainer[str]
+    is_last: bool
+    answer: bytes
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_last: bool = ..., answer: _Optional[bytes] = ...) -> None: ...
 
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas")
@@ -242,7 +272,7 @@ class Dag(_message.Message):
     def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
-    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning")
+    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints")
     class FunctionArgsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -267,6 +297,7 @@ class DagCall(_message.Message):
     AS_JSON_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     MEANING_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     function_args: _containers.MessageMap[str, Arguments]
     response_address: str
@@ -284,7 +315,8 @@ class DagCall(_message.Message):
     as_json: bool
     traceparent: str
     meaning: str
-    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ...) -> None: ...
+    prints: int
+    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., prints: _Optional[int] = ...) -> None: ...
 
 class Continuation(_message.Message):
     __slots__ = ("name", "id", "result", "call")
@@ -311,7 +343,7 @@ class GenericResponse(_message.Message):
     def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ...) -> None: ...
 
 class DagSchedule(_message.Message):
-    __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "number", "depth", "code", "reply_to", "whole", "codes", "time_limit_ms", "once", "as_json", "traceparent")
+    __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "number", "depth", "code", "reply_to", "whole", "codes", "time_limit_ms", "once", "as_json", "traceparent", "prints")
     class LocationsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -355,6 +387,7 @@ class DagSchedule(_message.Message):
     ONCE_FIELD_NUMBER: _ClassVar[int]
     AS_JSON_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
     id: str
     dag: Dag
     target_function: str
@@ -377,7 +410,8 @@ class DagSchedule(_message.Message):
     once: str
     as_json: bool
     traceparent: str
-    def __init__(self, id: _Optional[str] = ..., dag: _Optional[_Union[Dag, _Mapping]] = ..., target_function: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., triggers: _Optional[_Iterable[str]] = ..., locations: _Optional[_Mapping[str, str]] = ..., arguments: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., start_time: _Optional[float] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., reply_to: _Optional[str] = ..., whole: bool = ..., codes: _Optional[_Mapping[str, int]] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., as_json: bool = ..., traceparent: _Optional[str] = ...) -> None: ...
+    prints: int
+    def __init__(self, id: _Optional[str] = ..., dag: _Optional[_Union[Dag, _Mapping]] = ..., target_function: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., triggers: _Optional[_Iterable[str]] = ..., locations: _Optional[_Mapping[str, str]] = ..., arguments: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., start_time: _Optional[float] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., reply_to: _Optional[str] = ..., whole: bool = ..., codes: _Optional[_Mapping[str, int]] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., prints: _Optional[int] = ...) -> None: ...
 
 class DagTrigger(_message.Message):
     __slots__ = ("id", "target_function", "source", "arguments", "version_locations", "dependencies")

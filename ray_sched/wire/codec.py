@@ -30,6 +30,12 @@ STORED: Final = b"stored:"
 """The result is at this key."""
 WATCH: Final = b"watch:"
 """The result will be at this key."""
+PROGRESS: Final = b"running:"
+"""A `Progress` message follows. Only callers that have asked for items or prints get it."""
+MAX_UNREAD_ITEMS: Final = 256
+"""A generator pauses while its caller has not read so many items..."""
+MAX_UNREAD_BYTES: Final = 1 << 22
+"""...or bytes."""
 SHARED: Final = cb.Value(shared="file").SerializeToString()[:2]
 """How a `Value` begins that is in shared memory."""
 ACCEPTED: Final = bytes(8)

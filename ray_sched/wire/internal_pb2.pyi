@@ -14,7 +14,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +31,8 @@ class ThreadStatus(_message.Message):
     BUSY_FIELD_NUMBER: _ClassVar[int]
     DONE_S_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    DIED_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -47,7 +49,19 @@ class ThreadStatus(_message.Message):
     busy: float
     done_s: float
     kind: str
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ...) -> None: ...
+    ended: _containers.RepeatedCompositeFieldContainer[Ended]
+    died: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Ended(_message.Message):
+    __slots__ = ("function", "done", "failed")
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    function: str
+    done: int
+    failed: int
+    def __init__(self, function: _Optional[str] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds")

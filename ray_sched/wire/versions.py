@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 import ray_sched
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
+ONLY_OURS: Final = "only-ours"
+"""Follows the versions if the group has no original executor, store or management node."""
 
 
 class Versions(NamedTuple):

@@ -27,7 +27,8 @@ def test_all_tests_of_the_api_pass_over_one_port(group: Group, tmp_path: Path) -
     Groups.register("group", lambda: group)
     server = Groups(address=f"{tmp_path}/group", authkey=key.encode()).get_server()
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", "tests/system/test_api.py"]
+    files = [f"tests/system/test_{name}.py" for name in ("prints", "generators", "api")]
+    command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *files]
     environment = {"ONE_PORT": "127.0.0.1:15009", "ONE_PORT_GROUP": f"{tmp_path}/group", "ONE_PORT_KEY": key}
     with program_with_ports(command, CONFIG.host, {15009: RELAY}, **environment) as tests:
         output, _ = tests.communicate()

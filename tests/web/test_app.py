@@ -28,7 +28,7 @@ class Calls:
 
     kvs: Any = None
 
-    async def call(self, call: Any, timeout_s: float | None) -> Any:
+    async def call(self, call: Any, timeout_s: float | None, accept: str) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
         headers = {"traceparent": call.traceparent}

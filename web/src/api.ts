@@ -32,6 +32,10 @@ export interface FunctionInfo extends Rates {
   signature: string;
   /** False for functions without a public name. */
   is_callable: boolean;
+  /** Numbers of calls since the scheduler started. */
+  done: number;
+  waiting: number;
+  failed: number;
 }
 
 export interface Dag extends Rates {
@@ -49,7 +53,7 @@ export interface Live {
   queue: { calls: number; oldest_s: number };
   rates: Rates;
   executors: Executor[];
-  /** By kind: CPU and GPU. */
+  /** By kind. */
   supply: Record<string, Supply>;
   functions: FunctionInfo[];
   dags: Dag[];
@@ -60,6 +64,8 @@ export interface Call {
   name: string;
   state: "waiting" | "running" | "done" | "failed" | "cancelled";
   came_at: number;
+  /** In short. Empty until an executor has read them, and if they are hidden. */
+  arguments: string;
   waited_ms: number;
   ran_ms: number | null;
   executor: string;
@@ -79,6 +85,7 @@ export interface Step {
 
 export interface CallDetails extends Call {
   steps: Step[];
+  prints: string[];
   events: { time: number; text: string }[];
 }
 

@@ -5,6 +5,7 @@ import { ProblemBox } from "./problem";
 
 export function CallsPage() {
   const [search, setSearch] = useState("");
+  const [state, setState] = useState("");
   return (
     <>
       <h1>Calls</h1>
@@ -15,18 +16,29 @@ export function CallsPage() {
         value={search}
         onInput={(event) => setSearch(event.currentTarget.value)}
       />
-      <CallTable search={search} limit={100} />
+      <fieldset class="filters" aria-label="State">
+        {["", ...Object.keys(SIGNS)].map((each) => (
+          <button type="button" aria-pressed={each === state} onClick={() => setState(each)}>
+            {each || "all"}
+          </button>
+        ))}
+      </fieldset>
+      <CallTable key={state} search={search} state={state} limit={100} />
     </>
   );
 }
 
+const Loading = () => <p class="card muted">Loading…</p>;
+
+type Wanted = { search?: string; name?: string; state?: string; limit: number };
+
 /** The latest calls, as they come. */
-export function CallTable({ limit, ...wanted }: { search?: string; name?: string; limit: number }) {
+export function CallTable({ limit, ...wanted }: Wanted) {
   const { data, problem } = usePolled<{ calls: Call[] }>(
     `api/calls?${new URLSearchParams({ ...wanted, limit: `${limit}` })}`,
   );
   if (problem) return <ProblemBox {...problem} />;
-  if (!data) return null;
+  if (!data) return <Loading />;
   if (!data.calls.length) return <p class="card muted">No recent calls</p>;
   return (
     <div class="card table">
@@ -49,6 +61,7 @@ export function CallTable({ limit, ...wanted }: { search?: string; name?: string
               </td>
               <td class="name">
                 <a href={`#/calls/${encodeURIComponent(call.id)}`}>{call.name}</a>
+                {call.arguments && <code class="muted">({call.arguments})</code>}
                 {call.error && <small class="red">{call.error}</small>}
               </td>
               <td class="wide">{clock(call.came_at)}</td>
@@ -93,13 +106,14 @@ export function CallPage({ id }: { id: string }) {
       <a href="#/calls">Calls</a>
     </p>
   );
-  if (!call) return problem ? [back, <ProblemBox {...problem} />] : null;
+  if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
   const failed = call.steps.find((step) => step.error);
   return (
     <>
       {back}
       <header class="title">
         <h1>{call.name}</h1>
+        {call.arguments && <code class="muted">({call.arguments})</code>}
         <State of={call.state} />
         {isOpen(call) && <CancelButton call={call} />}
       </header>
@@ -115,6 +129,12 @@ export function CallPage({ id }: { id: string }) {
         />
       ) : (
         call.error && <ProblemBox title={call.error} />
+      )}
+      {call.prints.length > 0 && (
+        <section aria-label="Prints">
+          <h2>Prints</h2>
+          <pre class="card prints">{call.prints.join("\n")}</pre>
+        </section>
       )}
       <h2>What happened</h2>
       <ol class="card events">

@@ -42,23 +42,29 @@ const FunctionTable = ({ functions }: { functions: FunctionInfo[] }) => (
       <thead>
         <tr>
           <th>Function</th>
-          <th class="number">Calls/s</th>
-          <th class="number">Errors/s</th>
-          <th class="number">p50</th>
+          <th class="number">Done</th>
+          <th class="number">Waiting</th>
+          <th class="number">Failed</th>
+          <th class="number wide">Calls/s</th>
+          <th class="number wide">Errors/s</th>
+          <th class="number wide">p50</th>
           <th class="number wide">p99</th>
         </tr>
       </thead>
       <tbody>
-        {functions.map(({ name, signature, calls_per_s, errors_per_s, p50_ms, p99_ms }) => (
+        {functions.map(({ name, signature, done, waiting, failed, ...rates }) => (
           <tr key={name} class="linked">
             <td class="name">
               <a href={`#/functions/${encodeURIComponent(name)}`}>{name}</a>
               <code class="muted">{signature}</code>
             </td>
-            <td class="number">{number(calls_per_s)}</td>
-            <td class={errors_per_s ? "number red" : "number"}>{number(errors_per_s)}</td>
-            <td class="number">{latency(p50_ms)}</td>
-            <td class="number wide">{latency(p99_ms)}</td>
+            <td class="number">{done.toLocaleString("en")}</td>
+            <td class="number">{waiting.toLocaleString("en")}</td>
+            <td class={failed ? "number red" : "number"}>{failed.toLocaleString("en")}</td>
+            <td class="number wide">{number(rates.calls_per_s)}</td>
+            <td class={`number wide ${rates.errors_per_s ? "red" : ""}`}>{number(rates.errors_per_s)}</td>
+            <td class="number wide">{latency(rates.p50_ms)}</td>
+            <td class="number wide">{latency(rates.p99_ms)}</td>
           </tr>
         ))}
       </tbody>

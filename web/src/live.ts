@@ -25,7 +25,7 @@ const sample = ({ time, rates, queue, executors }: Live): Sample => ({
   p99: rates.p99_ms,
   queue: queue.calls,
   oldest: queue.oldest_s * 1000,
-  busy: executors.filter((each) => each.running.length).length,
+  busy: executors.filter((each) => each.running.length || each.state === "running").length,
 });
 
 export function useLive() {

@@ -43,7 +43,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           </small>
         </h2>
         {Object.entries(live.supply)
-          .filter(([, { wanted, starting }]) => wanted || starting)
+          .filter(([kind, { wanted, starting }]) => wanted || starting || kind !== "GPU")
           .map(([kind, { wanted, there, starting, why }]) => (
             <p key={kind} class="muted">
               {kind}: {wanted} wanted, {there} there, {starting} starting{why && ` (${why})`}
@@ -74,11 +74,12 @@ function Tile({ address, type, state, utilization, functions, running }: Executo
         <small class="muted">{type}</small>
       </header>
       {running.length === 0 && <p class="muted">{state}</p>}
-      {running.map((run) => (
-        <p key={run.function}>
+      {running.slice(0, 3).map((run) => (
+        <p>
           <code>{run.function}</code> <span class="muted">{duration(run.seconds * 1000)}</span>
         </p>
       ))}
+      {running.length > 3 && <p class="muted">and {running.length - 3} more</p>}
       <Load part={utilization} />
       <small class="muted" title={functions.join(", ")}>
         {functions.length ? `pinned: ${functions.join(", ")}` : "nothing pinned"}

@@ -55,7 +55,7 @@ function App() {
         {!live && (
           <p class="muted">
             {connected
-              ? "Waiting for the group…"
+              ? "Loading…"
               : "The group does not answer. Open the address that `ray-sched up` printed."}
           </p>
         )}

@@ -144,7 +144,7 @@ class Group:
             ],
             "functions": [
                 {"name": name, "signature": str(inspect.signature(function)).replace("'", "")}
-                | {"is_callable": True}
+                | {"is_callable": True, "done": 1000 * index, "waiting": waiting, "failed": 0}
                 | rates(at + 9 * index, 9 + 4 * index, errors=name == "price")
                 for index, (name, function) in enumerate(self.functions.items())
             ],
@@ -196,7 +196,7 @@ class Handler(BaseHTTPRequestHandler):
             self._answer({"calls": found[: int(query.get("limit", 100))]})
         elif url.path.startswith("/api/calls/"):
             found = [call for call in list(self.group.calls) if url.path.endswith(call["id"])]
-            self._answer(found[0]) if found else self._fail(404, "Unknown call")
+            self._answer(found[0] | {"prints": []}) if found else self._fail(404, "Unknown call")
         else:
             file = STATIC / (Path(url.path).name or "index.html")
             self._answer(file.read_bytes(), type=mimetypes.guess_type(file)[0] or "")

@@ -1,0 +1,115 @@
+"""`Client.share`: values that are uploaded once, and removed when nothing can use them any more.
+
+A value is in the key-value store. It is removed when its `Shared` object is gone, and all calls are done that
+were made while it existed. The Ingress removes the values of programs that have died. All others expire after
+a day, unless their program renews them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+from ray_sched.client import nesting
+from ray_sched.client.connection import Connection
+from ray_sched.client.future import Future
+from ray_sched.client.presence import at_exit
+from ray_sched.client.unused import when_unused
+from ray_sched.core.destination import SHARED_VALUES
+from ray_sched.core.registry import EXPIRES_S
+from ray_sched.errors import KeyMissingError, RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
+
+T = TypeVar("T")
+RENEW_S: Final = 3600.0
+CHECK_S: Final = 1.0
+
+
+class Shared(Generic[T]):
+    """Stands for a value that `Client.share` has uploaded. Functions get the value in its place."""
+
+    def __init__(self, key: str) -> None:
+        self.key = key
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _value_of, (self.key,)
+
+    def __deepcopy__(self, memo: Any = None) -> Shared[T]:
+        return self
+
+    __copy__ = __deepcopy__
+
+
+def gone() -> KeyMissingError:
+    return KeyMissingError(
+        "a value from client.share is gone, because its program has ended or the group was started anew: "
+        "share it again, or keep it with client.put"
+    )
+
+
+def _value_of(key: str) -> Any:
+    if nesting.home is None or nesting.home.read is None:
+        return Shared(key)
+    try:
+        return nesting.home.read(key)
+    except KeyMissingError:
+        raise gone() from None
+
+
+class SharedValues:
+    """Those of one client. `unfinished` returns the futures of its calls."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        kvs: KvsClient,
+        program: str,
+        unfinished: Callable[[], list[Future[Any]]],
+    ) -> None:
+        self._connection = connection
+        self._kvs = kvs
+        self._program = program
+        self._unfinished = unfinished
+        self._numbers = itertools.count()
+        self._since: dict[str, int] = {}
+        """By key: calls with this `Future.number` or a lower one were made before the value existed."""
+
+    def add(self, value: bytes) -> Shared[Any]:
+        """Upload a serialized `Value`. Raises KvsError."""
+        number = next(self._numbers)
+        key = f"{SHARED_VALUES}{self._program}/{number}/{hashlib.sha256(value).hexdigest()[:32]}"
+        self._kvs.put_expiring(key, value, EXPIRES_S)
+        self._since[key] = next(Future.numbers)
+        shared: Shared[Any] = Shared(key)
+        when_unused(shared, lambda: self._remove_after(key, self._users(key)))
+        if not number:
+            at_exit(self.close)
+            self._connection.call_later(RENEW_S, self._renew)
+        return shared
+
+    def close(self) -> None:
+        """Remove the values that no call can use."""
+        with contextlib.suppress(RaySchedError):
+            for key in [*self._since]:
+                if not self._users(key):
+                    self._kvs.remove(key)
+        self._since.clear()
+
+    def _users(self, key: str) -> list[Future[Any]]:
+        return [future for future in self._unfinished() if future.number > self._since.get(key, 0)]
+
+    def _remove_after(self, key: str, users: list[Future[Any]]) -> None:
+        if left := [future for future in users if not future.done()]:
+            self._connection.call_later(CHECK_S, partial(self._remove_after, key, left))
+        elif self._since.pop(key, None) is not None:
+            self._kvs.remove_future(key)
+
+    def _renew(self) -> None:
+        self._connection.call_later(RENEW_S, self._renew)
+        for key in [*self._since]:
+            self._kvs.put_future(key, LWW(1, b""), EXPIRES_S)  # it is older than the value, which stays

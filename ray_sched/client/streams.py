@@ -1,0 +1,185 @@
+"""The items of a generator as they come: `function.stream(...)`. See `executor/generators.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Generic, TypeVar
+
+from ray_sched.client import nesting
+from ray_sched.client.connection import Connection
+from ray_sched.client.future import Future
+from ray_sched.client.unused import when_unused
+from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.values import loads
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS, parse
+
+T = TypeVar("T")
+REPORT_S: Final = 2.0
+"""The executor gets a report at least this often."""
+LOST_S: Final = 120.0
+"""An item is lost if it has not come so long after a later one, or after the end."""
+
+
+class Items:
+    """The serialized items of one call. One thread or task may read them."""
+
+    future: Future[Any]
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._unread: dict[int, bytes] = {}
+        self._read = self._reported = self._unreported_bytes = 0
+        self.executor = ""
+        """Empty until an item has come."""
+        self._wake: Callable[[], object] = lambda: None
+        self._missed_at = 0.0
+        self.abandon: Callable[[], None] = lambda: None
+        """Ends the future."""
+
+    def begin(self, future: Future[Any]) -> None:
+        self.future = future
+        future.add_done_callback(lambda _: self._wake())
+
+    def add(self, progress: cb.Progress) -> None:
+        self._unread[progress.number] = progress.item
+        if not self.executor:
+            self.executor = progress.source
+            self._connection.call_later(REPORT_S, self._keep_reporting)
+        self._wake()
+
+    def take(self) -> bytes | None:
+        """Wait for the next item. None: there is no further one, and the future is done."""
+        if not self._is_ready():
+            changed = threading.Event()
+            self._wake = changed.set
+            with nesting.waiting():
+                while not self._is_ready():
+                    changed.wait(REPORT_S)
+                    changed.clear()
+        return self._pop()
+
+    async def take_async(self) -> bytes | None:
+        """As `take`."""
+        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(changed.set)
+
+        self._wake = wake
+        while not self._is_ready():
+            timer = loop.call_later(REPORT_S, changed.set)
+            await changed.wait()
+            timer.cancel()
+            changed.clear()
+        return self._pop()
+
+    def close(self) -> None:
+        """Stop the generator."""
+        if not self.future.done():
+            self.abandon()
+            self._report(cb.STREAM)
+
+    def _is_ready(self) -> bool:
+        """Raises TimedOutError if the next item is lost."""
+        is_done = self.future.done()
+        if self._read in self._unread or (is_done and self._read >= self._count()):
+            return True
+        if is_done or self._unread:
+            self._missed_at = self._missed_at or time.monotonic()
+            if time.monotonic() - self._missed_at > LOST_S:
+                self.close()
+                raise TimedOutError(
+                    f"item {self._read} of {self.future.what} was lost on the way: call it again"
+                )
+        return False
+
+    def _count(self) -> int:
+        try:
+            return parse(cb.Value, self.future.raw(0)).items
+        except RaySchedError:
+            return 0
+
+    def _pop(self) -> bytes | None:
+        item = self._unread.pop(self._read, None)
+        if item is not None:
+            self._read, self._missed_at = self._read + 1, 0.0
+            self._unreported_bytes += len(item)
+            if (
+                2 * (self._read - self._reported) >= MAX_UNREAD_ITEMS
+                or 2 * self._unreported_bytes >= MAX_UNREAD_BYTES
+            ):
+                self._reported, self._unreported_bytes = self._read, 0
+                self._report(cb.NOT_YET)
+        return item
+
+    def _keep_reporting(self) -> None:
+        if not self.future.done():
+            self._report(cb.NOT_YET)
+            self._connection.call_later(REPORT_S, self._keep_reporting)
+
+    def _report(self, cancel: cb.Cancel) -> None:
+        locations = [self.executor] if self.executor else []
+        report = cb.FunctionCall(id=self.future.id, cancel=cancel, read=self._read, locations=locations)
+        with contextlib.suppress(NotRunningError):
+            self._connection.send_request(
+                ports.FUNCTION_CALL, [report.SerializeToString()], "read items", REPORT_S, lambda reply: None
+            )
+
+
+class Stream(Generic[T]):
+    """The items of a remote generator, for `for` and `async for`. Its error is raised after them.
+
+    The generator is stopped when this object is no longer used, by `close`, and at the end of a `with` block.
+    """
+
+    def __init__(self, items: Items) -> None:
+        self._items = items
+        self._rest: Iterator[T] | None = None
+        when_unused(self, items.close)
+
+    @property
+    def id(self) -> str:
+        """The call's id."""
+        return self._items.future.id
+
+    def close(self) -> None:
+        """Stop the generator at its next `yield`."""
+        self._rest = iter(())
+        self._items.close()
+
+    def __iter__(self) -> Stream[T]:
+        return self
+
+    def __next__(self) -> T:
+        return self._next(self._items.take() if self._rest is None else None)
+
+    def __aiter__(self) -> Stream[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        try:
+            return self._next(await self._items.take_async() if self._rest is None else None)
+        except StopIteration:
+            raise StopAsyncIteration from None
+
+    def __enter__(self) -> Stream[T]:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def _next(self, raw: bytes | None) -> T:
+        if raw is not None:
+            item: T = loads(raw)
+            return item
+        if self._rest is None:  # a function that is no generator may have returned a list
+            self._rest = iter(())
+            self._rest = iter(self._items.future.result())
+        return next(self._rest)

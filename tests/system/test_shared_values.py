@@ -1,0 +1,76 @@
+"""`Client.share`, and large variables of functions."""
+
+import os
+from functools import partial
+
+import numpy as np
+import pytest
+
+import ray_sched
+from ray_sched.kvs.client import KvsClient
+from tests.system.conftest import HOST
+from tests.waiting import eventually
+
+
+def is_stored(client, key):
+    try:
+        client.get(key)
+    except ray_sched.KeyMissingError:
+        return False
+    return True
+
+
+def test_functions_get_the_value_wherever_it_stands(client):
+    data = client.share(np.arange(500_000))
+
+    def spoil(array, index):
+        array[index] += 1
+        return int(array[index])
+
+    assert [client.submit(spoil, data, 3).result(60) for _ in range(5)] == [4] * 5
+    assert client.submit(lambda *, inside: len(inside[0]), inside=[data]).result(60) == 500_000
+    assert list(client.map(spoil, [data] * 50, [7] * 50)) == [8] * 50
+    assert list(client.map(partial(spoil, data), range(50))) == list(range(1, 51))
+    assert client.submit(lambda pair: pair, client.share((1, None))).result(60) == (1, None)
+    once = client.function(lambda value: os.urandom(8)).options(key="shared")
+    assert once(client.share("same")).result(60) == once(client.share("same")).result(60)
+
+
+def test_a_value_stays_as_long_as_its_object_or_a_call(client):
+    unused, data = client.share("unused"), client.share("kept")
+    keys = unused.key, data.key
+    del unused
+    eventually(lambda: not is_stored(client, keys[0]), "the unused value is removed")
+    future = client.submit(lambda *both: both, data, ray_sched.CloudburstReference("after the object"))
+    del data
+    later = client.share("later").key
+    eventually(lambda: not is_stored(client, later), "a value is removed that no call can use")
+    client.put("after the object", 1)
+    assert future.result(60) == ("kept", 1)
+    eventually(lambda: not is_stored(client, keys[1]), "the value is removed after the call")
+
+
+def test_values_end_with_their_client(client):
+    with ray_sched.connect(HOST) as other:
+        data = other.share("short")
+    with pytest.raises(ray_sched.KeyMissingError, match="share it again"):
+        client.submit(len, data).result(60)
+
+
+def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch):
+    uploads, put = [], KvsClient.put_expiring
+
+    def noting(kvs, key, value, ttl_s):
+        if len(value) >= 8_000_000:
+            uploads.append(key)
+        put(kvs, key, value, ttl_s)
+
+    monkeypatch.setattr(KvsClient, "put_expiring", noting)
+    array = np.arange(1_000_000) + 1
+    assert [client.submit(lambda i=i: int(array[i])).result(60) for i in range(5)] == [1, 2, 3, 4, 5]
+    assert len(uploads) == 1
+    array[0] = 7
+    assert client.submit(lambda: int(array[0])).result(60) == 7
+    client.delete(uploads[-1])  # as the store does if it needs room
+    assert client.submit(lambda: int(array[1])).result(60) == 2
+    assert len(uploads) == 3
