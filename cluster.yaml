@@ -43,12 +43,12 @@ available_node_types:
       InstanceType: m6i.xlarge
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 50, VolumeType: gp3}}]
   # Ray starts one executor for each CPU, as many as the work can use.
-  executor:
+  executor:  # for the kind `cpu`
     min_workers: 1
     max_workers: 8
     resources: {CPU: 4}
     node_config: *machine
-  gpu_executor:
+  gpu_executor:  # for the kind `gpu` in deploy/group.yaml
     min_workers: 0
     max_workers: 2
     resources: {CPU: 4, GPU: 1}

@@ -3,3 +3,5 @@ executor:
   idle_timeout_s: 300   # afterwards executors leave, and Ray's autoscaler removes their nodes
   min_count: 0          # so many stay
   max_count: 0          # so many at most; 0: as many as the work can use
+  kinds:                # besides `cpu`; cluster.yaml and kuberay.yaml have nodes for both
+    gpu: {num_cpus: 4, num_gpus: 1}

@@ -44,7 +44,7 @@ spec:
           - name: store
             persistentVolumeClaim: {claimName: ray-sched-store}
   workerGroupSpecs:
-    - groupName: executor
+    - groupName: executor  # for the kind `cpu`
       replicas: 1
       minReplicas: 1
       maxReplicas: 8
@@ -60,7 +60,7 @@ spec:
               resources:
                 limits: {cpu: "4", memory: 8Gi}
                 requests: {cpu: "4", memory: 8Gi}
-    - groupName: gpu-executor
+    - groupName: gpu-executor  # for the kind `gpu` in group.yaml
       replicas: 0
       minReplicas: 0
       maxReplicas: 2

@@ -1,6 +1,5 @@
 """A shopping cart that many programs and functions change at the same time, without losing an update.
 
-ray-sched up --detach
 python cart.py
 """
 
@@ -24,7 +23,7 @@ def total(cart: str) -> int:
 
 if __name__ == "__main__":
     cart = f"cart-{uuid.uuid4()}"
-    with ray_sched.connect() as client:
+    with ray_sched.start() as client:
         added = [client.submit(add, cart, article, 1) for article in PRICES for _ in range(10)]
         for future in added:
             future.result()

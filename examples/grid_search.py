@@ -1,7 +1,6 @@
 """A search for the best parameters with scikit-learn, whose `n_jobs` run on the cluster.
 
 pip install scikit-learn
-ray-sched up --detach
 python grid_search.py
 """
 # pyright: basic
@@ -15,6 +14,6 @@ import ray_sched
 if __name__ == "__main__":
     data, labels = load_iris(return_X_y=True)
     search = GridSearchCV(DecisionTreeClassifier(random_state=0), {"max_depth": [1, 2, 3]}, n_jobs=-1)
-    with ray_sched.connect() as client, client.joblib():
+    with ray_sched.start() as client, client.joblib():
         search.fit(data, labels)
     print("best depth:", search.best_params_["max_depth"])

@@ -1,6 +1,5 @@
 """Count the words in many files in parallel, with a progress bar, and print the most frequent ones.
 
-ray-sched up --detach
 python map_files.py *.txt
 """
 
@@ -16,7 +15,7 @@ def count(text: str) -> Counter[str]:
 
 
 def main(files: list[str]) -> None:
-    with ray_sched.connect() as client:
+    with ray_sched.start() as client:
         texts = (Path(file).read_text() for file in files)
         total: Counter[str] = Counter()
         for counted in client.map(count, texts, progress=True):

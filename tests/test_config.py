@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched import config
-from ray_sched.config import Config
+from ray_sched import config, config_loading
+from ray_sched.config import Config, KindConfig
 from ray_sched.config_loading import Field, fields, load
 from ray_sched.errors import ConfigError
 
@@ -92,6 +92,9 @@ NOT_ALLOWED = {
     "kvs: {path: /no/such/folder/file}": "it must be a file in a folder that exists",
     "kvs: {path: file, host: 127.0.0.1}": "it must be empty unless kvs.host is embedded (it is 127.0.0.1)",
     "executor: {gpu_count: 4}": "it must be at most executor.count, 3",
+    "executor: {kinds: {big: {num_cpu: 2}}}": "did you mean executor.kinds.big.num_cpus?",
+    "executor: {kinds: {big: {memory: much}}}": "a size such as 500MB or 16GiB",
+    "executor: {kinds: {big: {count: 3, max_count: 2}}}": "at least count, 3",
     "executor: 3": "executor = '3' is not allowed; it is a section",
     "polcy: {name: random}": "polcy is no setting; did you mean policy?",
     "policy: {nmae: random}": "policy.nmae is no setting; did you mean policy.name?",
@@ -225,3 +228,14 @@ def test_a_variable_without_a_value_is_not_given() -> None:
 def test_no_group_listens_on_all_addresses(host: str) -> None:
     with pytest.raises(ConfigError, match="IPv4 address"):
         load(None, {"RAY_SCHED_HOST": host}, {})
+
+
+def test_kinds_are_read_from_files_and_variables(tmp_path: Path) -> None:
+    text = (
+        '{"gpu": {"memory": "1.5 GiB", "runtime_env": {"pip": {"pip_check": false}, "env_vars": {"N": 1}}}}'
+    )
+    wanted = KindConfig(
+        num_gpus=1, memory=3 << 29, runtime_env={"pip": {"pip_check": False}, "env_vars": {"N": "1"}}
+    )
+    assert config_loading.load(write(tmp_path, f"executor:\n  kinds: {text}"), {}, {}).kinds["gpu"] == wanted
+    assert config_loading.load(None, {"RAY_SCHED_EXECUTOR_KINDS": text}, {}).kinds["gpu"] == wanted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from typing_extensions import assert_type
@@ -34,3 +35,24 @@ async def check(client: ray_sched.Client) -> None:
     square.options(retry=3)  # type: ignore[call-arg]  # pyright: ignore
     squares.options(retries="3")  # type: ignore[arg-type]  # pyright: ignore
     assert conect
+
+
+async def check_generators(client: ray_sched.Client) -> None:
+    @client.function
+    def tokens(prompt: str) -> Iterator[str]:
+        yield prompt
+
+    @client.function(executor="gpu")
+    async def sizes(prompt: str) -> AsyncIterator[int]:
+        yield len(prompt)
+
+    async def fetch(url: str) -> bytes:
+        return url.encode()
+
+    assert_type(next(tokens.stream("hello")), str)
+    assert_type([size async for size in sizes.stream("hello")], list[int])
+    assert_type(tokens(client.share("hello")).result(), list[str])
+    assert_type(await client.function(fetch)("url"), bytes)
+    assert_type(client.submit(fetch, "url").result(), bytes)
+    assert_type(list(client.map(fetch, ["url"])), list[bytes])
+    tokens.stream(1)  # type: ignore[arg-type]  # pyright: ignore

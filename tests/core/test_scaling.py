@@ -176,3 +176,19 @@ def test_a_short_call_counts_as_a_long_one_while_it_runs_on() -> None:
     group.dispatcher.call(cb.FunctionCall(name="g"), 1002.0)
     group.dispatcher.call(cb.FunctionCall(name="g"), 1002.0)
     assert needed(group, 1005.0)[0] >= 2
+
+
+def test_each_kind_is_needed_for_its_own_calls(group: Scheduler) -> None:
+    for kind in ("gpu", "", "gpu"):
+        group.dispatcher.call(cb.FunctionCall(name="new", kind=kind), 0.0)
+    assert needed(group) == (1, 2)
+
+
+def test_idle_executors_make_room_for_another_kind() -> None:
+    scaling, executors = (
+        Scaling("cpu", 300.0),
+        {"idle": Placed(node="a", idle_s=5.0), "busy": Placed(node="a")},
+    )
+    scaling.change(2, executors, 0.0)
+    assert scaling.change(1, executors, 5.0).leave == ()
+    assert scaling.change(1, executors, 5.0, makes_room=True).leave == ("idle",)

@@ -18,7 +18,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
-from ray_sched.config import Config
+from ray_sched.config import Config, KindConfig
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
 from tests.waiting import WAIT_S, eventually
@@ -45,6 +45,7 @@ def client(nodes: Nodes) -> Iterator[Client]:
     config = Config(host=HOST, ray_address=nodes.address, start_timeout_s=START_S).replace(
         **{"executor.idle_timeout_s": IDLE_S, "constants.nodes_period_s": 0.5, "web.token": TOKEN}
     )
+    config = config.replace(**{"executor.kinds": {"wide": KindConfig(num_cpus=2)}})
     group = Group.start(config)
     with ray_sched.connect(HOST) as client:
         yield client
@@ -138,3 +139,14 @@ def test_a_drained_node_finishes_its_call_and_gets_no_new_ones(client: Client, n
     assert RIGHT in [call.result(timeout=START_S) for call in calls]
     places = [client.submit(place, 0.5) for _ in range(6)]
     assert {call.result(timeout=START_S) for call in places} <= {"127.0.0.1", LEFT}
+
+
+def test_each_kind_runs_on_a_node_that_has_what_it_needs(client: Client, nodes: Nodes) -> None:
+    place = client.function(lambda: (ray.util.get_node_ip_address(), os.environ.get("CUDA_VISIBLE_DEVICES")))
+    with pytest.raises(ray_sched.NoResourcesError, match="add a node with 2 CPUs"):
+        place.options(executor="wide")().result(START_S)
+    nodes.add("127.0.15.39", 2, gpus=1)
+    eventually(lambda: not any(kind["to_add"] for kind in policy_status(HOST)["supply"].values()))
+    eventually(lambda: not place.options(executor="gpu")().exception(START_S), "the Ingress knows that, too")
+    assert place.options(executor="gpu")().result(START_S) == ("127.0.15.39", "0")
+    assert place.options(executor="wide")().result(START_S)[0] == "127.0.15.39"

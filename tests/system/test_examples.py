@@ -21,6 +21,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster import ray_cluster
 from ray_sched.cluster.group import Group
 from ray_sched.config_loading import fields
+from tests.system.conftest import CONFIG
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
@@ -39,6 +40,7 @@ def names(
     # This process is connected to the Ray cluster already.
     monkeypatch.setattr(ray_cluster, "connect", lambda address: None)
     monkeypatch.setattr(ray_cluster, "disconnect", lambda: None)
+    monkeypatch.setattr(ray_sched, "start", ray_sched.connect)  # the notebook's test starts a group
     names: dict[str, Any] = {"__name__": "__main__"}
     yield names
     if isinstance(client := names.get("client"), ray_sched.Client):
@@ -73,6 +75,18 @@ def test_programs_print_their_results(
     run_program("cart.py")
     run_program("grid_search.py")
     assert re.search(r"40 the\n20 .*\n20 .*\nThe cart costs 50\nbest depth: \d\n", capsys.readouterr().out)
+
+
+@pytest.mark.cluster
+def test_tokens_are_streamed_and_links_checked(
+    names: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = f"http://{CONFIG.host}:{CONFIG.web.port}"
+    run_program("tokens.py")
+    run_program("check_links.py", url)
+    assert capsys.readouterr().out == f"orange yellow green blue\n{url} 401\n"
+    answer = httpx.post(f"{url}/functions/tokens?token={CONFIG.web.token}", json=["yellow"], timeout=60)
+    assert answer.text == 'data: "green"\n\ndata: "blue"\n\n'
 
 
 @pytest.mark.cluster

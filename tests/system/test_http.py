@@ -12,6 +12,7 @@ import pytest
 import schemathesis
 from hypothesis import HealthCheck, given, settings
 
+import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
@@ -195,3 +196,45 @@ def test_a_dag_is_deleted(http: httpx.Client, client: Client) -> None:
     client.register_dag("short_lived", ["incr"])
     assert http.delete("/dags/short_lived").status_code == 204
     assert http.delete("/dags/short_lived").status_code == 404
+
+
+def test_generators_send_events_or_lines_and_stop_with_their_reader(
+    client: Client, http: httpx.Client
+) -> None:
+    @client.function(name="countdown")
+    def countdown(first: int, last: int = 1):
+        try:
+            yield from (6 // number for number in range(first, last - 1, -1))
+        finally:
+            ray_sched.library().set("countdowns").add(first)
+
+    events = http.post("/functions/countdown", json=[2])
+    assert events.text == "data: 3\n\ndata: 6\n\n" and "text/event-stream" in events.headers["content-type"]
+    assert http.post("/functions/countdown", json=[0]).text == ""
+    assert http.post("/functions/countdown", json=[0, 0]).status_code == 500
+    assert http.post("/functions/countdown", json=[1, 0]).text.startswith("data: 6\n\nevent: error\ndata: {")
+    lines = http.post("/functions/countdown", json=[2, 0], headers={"Accept": "application/x-ndjson"})
+    *items, error = map(json.loads, lines.text.splitlines())
+    assert items == [3, 6] and error["ray_sched_error"]["status"] == 500
+    with http.stream("POST", "/functions/countdown", json=[10**9]) as endless:
+        assert next(endless.iter_lines()) == "data: 0"
+    eventually(lambda: 10**9 in client.set("countdowns"), "the generator is closed")
+
+
+def test_the_page_has_counts_arguments_and_states(client: Client, http: httpx.Client) -> None:
+    def counts() -> list[tuple[int, int, int]]:
+        with http.stream("GET", "/api/live") as live:
+            functions = json.loads(next(live.iter_lines()).removeprefix("data: "))["functions"]
+        return [
+            (each["done"], each["waiting"], each["failed"]) for each in functions if each["name"] == "inverse"
+        ]
+
+    inverse = client.function(lambda x, *, note="": 1 / x, name="inverse")
+    assert isinstance(inverse(0, note=["a", 2.5]).exception(60), ZeroDivisionError)
+    wanted = {"name": "inverse", "state": "failed"}
+    assert inverse(1).result(60) == 1
+    eventually(lambda: http.get("/api/calls", params=wanted).json()["calls"], "the executor has noted it")
+    (failed,) = http.get("/api/calls", params=wanted).json()["calls"]
+    assert failed["arguments"] == "0, note=['a', 2.5]"
+    list(client.map(inverse, range(-200, 200), errors="return"))
+    eventually(lambda: counts() == [(400, 0, 2)], details=counts)
