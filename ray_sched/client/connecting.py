@@ -99,8 +99,8 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     except TimedOutError as error:
         connection.close()
         raise NotRunningError(
-            f"{error}\nTo get a group, run `ray-sched up` in a terminal, or use ray_sched.start() in place "
-            "of connect()."
+            f"{str(error).rstrip('?')}. To get a group, run `ray-sched up` in a terminal, or use "
+            "ray_sched.start() in place of connect()."
         ) from None
     except BaseException:
         connection.close()

@@ -97,7 +97,6 @@ def log_reached_file_limit() -> None:
 def freeze_loaded_objects() -> None:
     """Exclude all present objects from garbage collection, which would delay calls."""
     if not local_mode.is_on():
-        gc.collect()
         gc.freeze()
 
 

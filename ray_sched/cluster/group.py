@@ -99,7 +99,10 @@ class Group:
         group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
         try:
             actors = dict(_actors(config, parts))
-            needed = (*_FOR_CALLS, names.executor_role(config.host, 0))
+            first_of_kind = {
+                config.kind_on_host(tid): tid for tid in reversed(range(config.executors_on_host))
+            }
+            needed = (*_FOR_CALLS, *(names.executor_role(config.host, tid) for tid in first_of_kind.values()))
             first = [role for role in actors if on_usable is None or role in needed]
             for stage in (first, [role for role in actors if role not in first]):
                 for role in stage:
@@ -109,7 +112,8 @@ class Group:
                     if on_ready:
                         on_ready(role, facts, time.monotonic() - began)
                 if stage is first and config.address in config.scheduler_ips:
-                    group._await_report(config.host, deadline, config.start_timeout_s)
+                    for kind in first_of_kind:
+                        group._await_report(config, kind, deadline)
                 if stage is first and on_usable:
                     on_usable()
         except BaseException:
@@ -194,9 +198,12 @@ class Group:
             first = ready[0] if ready else next(iter(executors))
             yield executors[first], _get(executors[first], first, deadline, timeout_s)
 
-    def _await_report(self, host: str, deadline: float, timeout_s: float) -> None:
-        """Wait until the Policy knows an executor: a call that comes earlier would be refused."""
-        missing = [role for role in self.handles if names.is_executor(role)]
+    def _await_report(self, config: Config, kind: str, deadline: float) -> None:
+        """Wait until the Policy knows an executor of this kind: a call that comes earlier would be
+        refused."""
+        host, timeout_s = config.host, config.start_timeout_s
+        executors = filter(names.is_executor, self.handles)
+        missing = [role for role in executors if config.kind_on_host(names.executor_number(role)) == kind]
         addresses = [(host, names.executor_number(role)) for role in missing]
         unknown = addresses
         while unknown and len(unknown) == len(addresses):

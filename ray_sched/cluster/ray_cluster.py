@@ -8,6 +8,7 @@ import os
 import secrets
 import tempfile
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,15 @@ _LOOPBACK: Final = "LOCALHOST"
 `localhost` with the machine's outward address, but not this spelling."""
 
 
+_helpers: list[Callable[[], None]] = []
+
+
+def start_helpers() -> None:
+    """Start Ray's processes for logs and `ray status`, which `start_local_cluster` has left out."""
+    while _helpers:
+        _helpers.pop()()
+
+
 def start_local_cluster(folder: str, show_logs: bool = False) -> str:
     """Start a Ray cluster of one node that listens on loopback only, and connect this process to it. It ends
     with this process.
@@ -36,7 +46,9 @@ def start_local_cluster(folder: str, show_logs: bool = False) -> str:
 
     use_token()
     try:
-        context = ray.init(log_to_driver=show_logs, **_local_options(folder))
+        _helpers.clear()
+        with ray_environment.without_helpers(_helpers):
+            context = ray.init(log_to_driver=show_logs, **_local_options(folder))
     except Exception as error:  # Ray has no class for it
         raise NotRunningError(f"Ray did not start: {error}") from error
     return _reachable(context.address_info["gcs_address"])

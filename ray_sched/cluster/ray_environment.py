@@ -7,10 +7,12 @@ supervisor, and `tests/conftest.py` for the tests. Only this module and
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final
 
 from ray_sched.errors import RaySchedError
 
@@ -28,6 +30,8 @@ OWN_CLUSTER: Final = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # With Ray's default of 15, calls on a busy machine are a third slower.
     "RAY_worker_niceness": "0",
+    # By default Ray starts one process for each core at a time, and cores are idle in between.
+    "RAY_worker_maximum_startup_concurrency": str(max(5, os.cpu_count() or 1)),
     "RAY_USAGE_STATS_ENABLED": "0",
     # Ray times each event of its loops. That is a tenth of what an idle actor uses.
     "RAY_event_stats": "0",
@@ -72,3 +76,26 @@ def set_variables(variables: Mapping[str, str]) -> None:
 
         Config.initialize("")  # reads RAY_AUTH_MODE
         ray_constants.ENABLE_RAY_CLUSTER = ray_constants.env_bool("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", True)
+
+
+@contextlib.contextmanager
+def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
+    """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
+
+    `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
+    and sends usage statistics, which are both turned off.
+    """
+    from ray._private.node import Node
+
+    def put_off(start: Callable[..., None]) -> Any:
+        return lambda *args, **keywords: later.append(partial(start, *args, **keywords))
+
+    names = ("start_monitor", "start_log_monitor", "start_api_server")
+    before = {name: getattr(Node, name) for name in names if hasattr(Node, name)}
+    try:
+        for name, start in before.items():
+            setattr(Node, name, (lambda *args, **keywords: None) if name == names[-1] else put_off(start))
+        yield
+    finally:
+        for name, start in before.items():
+            setattr(Node, name, start)

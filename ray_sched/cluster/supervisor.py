@@ -102,11 +102,14 @@ def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
 
 def start_group(config: Config, on_event: OnEvent) -> Any:
     from ray_sched.cluster.group import Group
+    from ray_sched.cluster.ray_cluster import start_helpers
+
+    def on_usable() -> None:
+        on_event({"usable": config.host})
+        start_helpers()
 
     return Group.start(
-        config,
-        lambda role, facts, _: on_event({"part": role, "facts": facts}),
-        on_usable=lambda: on_event({"usable": config.host}),
+        config, lambda role, facts, _: on_event({"part": role, "facts": facts}), on_usable=on_usable
     )
 
 

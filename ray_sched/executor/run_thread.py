@@ -118,7 +118,6 @@ class RunThread:
         """Send an error for each call that the previous process did not finish."""
         if self._parts.journal.was_there:
             self._reports.ended()
-        self._reports.status()
         runs, saved = self._parts.runner.runs, saved_runs.take(self._parts.runs_path)
         runs.restore(saved)
         not_begun, died = self._parts.journal.not_begun(), (ENDED, cb.RemoteError.EXECUTOR_DIED)
@@ -136,7 +135,7 @@ class RunThread:
                 runs.add(destination.call_id, "", "", time.time(), 0.0, (error, ""))
                 if entry not in not_begun:
                     self._load.died.append(destination.call_id)
-                    self._load.due_at = time.monotonic()
+        self._reports.status()
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""

@@ -171,8 +171,8 @@ def error(*args: str, host: str = HOST) -> str:
 @pytest.mark.cluster
 def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     parts = [line.split()[0] for line in started if line.startswith("  ") and " ready " in line]
-    assert parts[:8] == ["ray", "kvs", "stats", "policy", "scheduler", "gossip", "ingress", "web"]
-    assert len(parts) == 9 and parts[8].startswith(f"executor-{HOST}-"), "the first one that is ready"
+    for_calls = ["ray", "kvs", "policy", "scheduler", "ingress", f"executor-{HOST}-0"]
+    assert parts == [*for_calls, "stats", "gossip", "web"]
     assert any(f"ray-sched status --host {HOST}" in line for line in started)
     assert f"ray-sched down --host {HOST}" in error("up")
 

@@ -234,8 +234,8 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
     ("type int cannot be called", BadMessageError, lambda c: c.register(5, "f")),
     ("`run` method", BadMessageError, lambda c: c.register((int, 5), "f")),
     ("as \\(class, its arguments\\)", BadMessageError, lambda c: c.register(Adder, "f")),
-    ("use asyncio.run", BadMessageError, lambda c: c.register(wait_async, "f")),
-    ("return a list", BadMessageError, lambda c: c.register(count, "f")),
+    ("use client.function", BadMessageError, lambda c: c.register(wait_async, "f")),
+    ("use client.function", BadMessageError, lambda c: c.register(count, "f")),
     (
         "cannot be pickled: TypeError",
         BadMessageError,

@@ -21,7 +21,7 @@ def check_table(table: ExecutorTable) -> None:
             assert (executor in table.free[kind]) == (executor.free and executor.kind == kind)
             assert (executor in table.room[kind]) == (executor.has_room and executor.kind == kind)
             assert (executor in table.reporting[kind]) == (executor.reports and executor.kind == kind)
-    for pool in [*table.functions.values(), *table.free, *table.room]:
+    for pool in [*table.functions.values(), *table.free.values(), *table.room.values()]:
         for executor in pool:
             assert table.executors.get(executor.address) is executor
             assert (executor in pool.overloaded) == executor.overloaded

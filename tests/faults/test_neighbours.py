@@ -70,6 +70,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3 * SECONDS + 300)]
 @pytest.fixture
 def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Foreground]:
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(tmp_path / "runtime"))  # as in a container
     with memory_limit(MEMORY) as limited:
         group = Foreground(*limited, *RAY_SCHED, "up", "--host", HOST)
         group.wait_for("Stop it with Ctrl-C")
@@ -125,6 +126,6 @@ def test_programs_that_take_much_do_not_harm_others(group: Foreground) -> None:
                 beside_s = slow_s(client)
         log.info("the slowest hundredth takes %.3f s, and %.3f s beside them", alone_s, beside_s)
         check(client, history)
-    assert "error" not in {call.outcome for call in history.calls}
+    assert [(call.what, call.future.exception()) for call in history.calls if call.outcome == "error"] == []
     assert others(group) == before
     assert beside_s <= MOST * alone_s
