@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Any, Final
 
-from benchmarks import pipeline, report, users
+from benchmarks import pipeline, report, two_machines, users
 from benchmarks.bench import Bench, Result, Settings
 from benchmarks.load import StalledError
 from benchmarks.rows import ROWS
@@ -42,7 +42,11 @@ def main() -> int:
             results.append(result)
             print(report.line(result), flush=True)
         if not options.quick:
-            for result in chain(pipeline.measure(settings, options.only), users.measure(options.only)):
+            for result in chain(
+                pipeline.measure(settings, options.only),
+                users.measure(options.only),
+                two_machines.measure(options.only),
+            ):
                 results.append(result)
                 print(report.line(result), flush=True)
     except KeyboardInterrupt:

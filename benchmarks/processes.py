@@ -8,6 +8,7 @@ Ends with exit code 1 if a process without calls uses more than 1 % of a core.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 import time
 from typing import Final, NamedTuple
@@ -15,12 +16,14 @@ from typing import Final, NamedTuple
 import psutil
 
 import ray_sched
-from benchmarks.scheduler import Scheduler
+from benchmarks.scheduler import Scheduler, status_of
 
 SCHEDULER_IP: Final = "127.0.17.82"
 EXECUTORS: Final = 3
 SETTLE_S: Final = 20.0
 """Time after the start in which the processes still have something to do."""
+WAITING: Final = 100_000
+MOST_BYTES: Final = 2000
 MOST_CPU: Final = 0.01
 AT_ONCE: Final = 1000
 
@@ -45,6 +48,20 @@ def usage(scheduler: Scheduler) -> dict[str, Usage]:
     return found
 
 
+def bytes_per_waiting_call() -> list[float]:
+    """Return by how much this process and the Ingress grow."""
+    both = psutil.Process(), psutil.Process(status_of(SCHEDULER_IP)["actors"]["ingress"]["pid"])
+    with contextlib.closing(ray_sched.connect(SCHEDULER_IP, timeout_s=60)) as client:
+        before = [process.memory_full_info().uss for process in both]
+        futures = [client.submit(time.sleep, 600) for _ in range(WAITING)]
+        while status_of(SCHEDULER_IP)["queue"]["calls"] < WAITING - EXECUTORS and not futures[-1].done():
+            continue
+        return [
+            (process.memory_full_info().uss - used) / WAITING
+            for process, used in zip(both, before, strict=True)
+        ]
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.processes", description=__doc__)
     parser.add_argument("--seconds", type=float, default=30.0)
@@ -57,15 +74,17 @@ def main() -> int:
         time.sleep(options.seconds)
         seconds, idle = time.monotonic() - began, usage(scheduler)
         with ray_sched.connect(SCHEDULER_IP) as client:
-            for _ in range(0, options.calls, AT_ONCE):  # `map` would put many calls into one message
+            for _ in range(0, options.calls, AT_ONCE):
                 for future in [client.submit(abs, number) for number in range(AT_ONCE)]:
                     future.result()
         after = usage(scheduler)
+        waiting = bytes_per_waiting_call()
     cpu = {actor: (idle[actor].cpu_s - before[actor].cpu_s) / seconds for actor in idle}
     print(f"{'process':30} {'CPU, idle':>10} {'MB, idle':>10}   MB after {options.calls:,} calls")
     for actor, share in sorted(cpu.items()):
         print(f"{actor:30} {share:10.2%} {idle[actor].memory_mb:10.0f} {after[actor].memory_mb:10.0f}")
-    return 0 if max(cpu.values()) <= MOST_CPU else 1
+    print(f"a waiting call takes {waiting[0]:.0f} bytes in the client, and {waiting[1]:.0f} in the Ingress")
+    return 0 if max(cpu.values()) <= MOST_CPU and max(waiting) < MOST_BYTES else 1
 
 
 if __name__ == "__main__":

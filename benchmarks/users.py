@@ -6,8 +6,12 @@ three executors, a Ray cluster and a Dask cluster run at the same time; those th
 
 from __future__ import annotations
 
+import asyncio
 import os
+import random
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -17,13 +21,16 @@ import distributed
 import numpy as np
 
 import ray_sched
+from benchmarks import http_rates
 from benchmarks.bench import Check, Result
-from benchmarks.scheduler import Scheduler
+from benchmarks.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
 IP: Final = "127.0.6.13"
 EXECUTORS: Final = 3
+SETTLE_S: Final = 3.0
+"""The actors that calls do not need start last."""
 ROUNDS: Final = 5
 CHAIN_ROUNDS: Final = 15
 """The limit is close to what this row reaches, so it takes more rounds to tell."""
@@ -82,11 +89,12 @@ def compare(row: str, contenders: Contenders, limits: Limits, rounds: int = ROUN
 
 def measure(only: str) -> Iterator[Result]:
     """Yield the rows whose names contain `only`."""
-    rows = [row for row in ROWS if only in row[0]]
+    rows = [row for row in ROWS if any(part in row[0] for part in only.split("|"))]
     if not rows:
         return
     with ExitStack() as running:
         running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)
+        time.sleep(SETTLE_S)
         client = running.enter_context(ray_sched.connect(IP))
         ray = start_ray()
         running.callback(ray.shutdown)
@@ -100,6 +108,16 @@ def start_ray() -> Any:
 
     ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False, configure_logging=False)
     return ray
+
+
+def start_dask() -> Any:
+    return distributed.Client(
+        n_workers=EXECUTORS, threads_per_worker=1, processes=True, dashboard_address=None
+    )
+
+
+def results(futures: list[Any]) -> list[Any]:
+    return [future.result() for future in futures]
 
 
 def actors(ray: Any, number: int) -> list[Any]:
@@ -120,7 +138,7 @@ def one_call(row: str, client: Client, ray: Any) -> Result:
             "Ray actor": lambda: p50_ms(lambda: ray.get(actor.increment.remote(1))),
             "Ray task": lambda: p50_ms(lambda: ray.get(task.remote(1))),
         },
-        {"Ray actor": 0.5},
+        {"Ray actor": 0.4},
     )
 
 
@@ -160,7 +178,7 @@ def chain(row: str, client: Client, ray: Any) -> Result:
             "Ray actors": lambda: p50_ms(on_actors),
             "compiled graph": as_compiled_graph,
         },
-        {"Ray actors": 0.25, "compiled graph": 1.5},
+        {"Ray actors": 0.2, "compiled graph": 0.9},
         CHAIN_ROUNDS,
     )
 
@@ -168,9 +186,7 @@ def chain(row: str, client: Client, ray: Any) -> Result:
 def tasks(row: str, client: Client, ray: Any) -> Result:
 
     task = ray.remote(increment)
-    with distributed.Client(
-        n_workers=EXECUTORS, threads_per_worker=1, processes=True, dashboard_address=None
-    ) as dask:
+    with start_dask() as dask:
         return compare(
             row,
             {
@@ -179,6 +195,106 @@ def tasks(row: str, client: Client, ray: Any) -> Result:
                 "Dask": lambda: total_ms(lambda: dask.gather(dask.map(increment, range(TASKS), pure=False))),
             },
             {"Ray tasks": 0.33, "Dask": 1},
+        )
+
+
+def futures(row: str, client: Client, ray: Any) -> Result:
+    ours, task = client.function(increment), ray.remote(increment)
+    return compare(
+        row,
+        {
+            "ours": lambda: total_ms(lambda: results([ours(x) for x in range(TASKS)])),
+            "Ray tasks": lambda: total_ms(lambda: ray.get([task.remote(x) for x in range(TASKS)])),
+        },
+        {"Ray tasks": 0.1},
+    )
+
+
+def closures(row: str, client: Client, ray: Any) -> Result:
+    def closure(x: float) -> Callable[[], float]:
+        return lambda: x + 1
+
+    def new() -> Iterator[Callable[[], float]]:
+        return (closure(random.random()) for _ in range(CALLS))
+
+    with start_dask() as dask:
+        return compare(
+            row,
+            {
+                "ours": lambda: total_ms(lambda: results([client.submit(each) for each in new()])),
+                "Ray tasks": lambda: total_ms(lambda: ray.get([ray.remote(each).remote() for each in new()])),
+                "Dask": lambda: total_ms(lambda: dask.gather([dask.submit(each) for each in new()])),
+            },
+            {"Ray tasks": 0.1},
+        )
+
+
+def variable(row: str, client: Client, ray: Any) -> Result:
+    def timed(call_all: Callable[[Any], Any]) -> Callable[[], float]:
+        def measure() -> float:
+            values = np.random.default_rng().random(6_400_000)
+            return total_ms(lambda: call_all(lambda i: values[i]))
+
+        return measure
+
+    with start_dask() as dask:
+        return compare(
+            row,
+            {
+                "ours": timed(lambda function: list(client.map(function, range(20)))),
+                "Ray tasks": timed(lambda function: ray.get([*map(ray.remote(function).remote, range(20))])),
+                "Dask": timed(lambda function: dask.gather(dask.map(function, range(20), pure=False))),
+            },
+            {"Ray tasks": 0.5, "Dask": 0.5},
+        )
+
+
+def registered(row: str, client: Client, ray: Any) -> Result:
+    ours, plain = client.register(lambda library, x: x + 1, "increment"), client.function(increment)
+    return compare(
+        row,
+        {
+            "registered": lambda: total_ms(lambda: list(client.map(ours, range(TASKS)))),
+            "plain": lambda: total_ms(lambda: list(client.map(plain, range(TASKS)))),
+        },
+        {"plain": 1.2},
+        CHAIN_ROUNDS,
+    )
+
+
+def waiting(row: str, client: Client, ray: Any) -> Result:
+    async def wait() -> None:
+        await asyncio.sleep(1)
+
+    took_ms = [total_ms(lambda: results([client.submit(wait) for _ in range(1000)])) for _ in range(3)]
+    return Result(row, 1, checks=(Check("seconds", statistics.median(took_ms) / 1000, 5, at_least=False),))
+
+
+def start(row: str, client: Client, ray: Any) -> Result:
+    def in_new_process(code: str) -> float:
+        timed = f"import time; began = time.monotonic(); {code}; print(1e3 * (time.monotonic() - began))"
+        usual = {name: value for name, value in os.environ.items() if name not in OWN_CLUSTER}
+        done = subprocess.run([sys.executable, "-c", timed], capture_output=True, check=True, env=usual)
+        return float(done.stdout.split()[-1])
+
+    ours = "import ray_sched; ray_sched.start().submit(lambda: 1).result()"
+    theirs = "import ray; ray.init('local'); ray.get(ray.remote(lambda: 1).remote())"
+    return compare(
+        row, {"ours": lambda: in_new_process(ours), "Ray": lambda: in_new_process(theirs)}, {"Ray": 1.3}
+    )
+
+
+def http(row: str, client: Client, ray: Any) -> Result:
+    client.function(increment, name="http")
+    with http_rates.bare_server(IP) as bare:
+        ours = status_of(IP)["actors"]["web"]["url"]
+        return compare(
+            row,
+            {
+                "ours": lambda: http_rates.ms_per_request(ours),
+                "bare Starlette": lambda: http_rates.ms_per_request(bare),
+            },
+            {"bare Starlette": 2},
         )
 
 
@@ -191,7 +307,7 @@ def array(row: str, client: Client, ray: Any) -> Result:
             "ours": lambda: p50_ms(lambda: ours(given).result(), 5),
             "Ray actor": lambda: p50_ms(lambda: ray.get(actor.increment.remote(given)), 5),
         },
-        {"Ray actor": 1.2},
+        {"Ray actor": 0.8},
     )
 
 
@@ -213,6 +329,13 @@ ROWS: Final = (
     ("one call, p50", one_call),
     ("chain of three, p50", chain),
     ("10,000 small tasks", tasks),
+    ("10,000 futures", futures),
+    ("400 new closures", closures),
+    ("20 calls, variable of 51 MB", variable),
+    ("map of a registered function", registered),
+    ("1,000 async calls of 1 s", waiting),
+    ("start and first call", start),
+    ("HTTP, 16 connections", http),
     ("100 MB array, there and back", array),
     ("cached reference to 10 MB", reference),
 )

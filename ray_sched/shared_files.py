@@ -1,7 +1,7 @@
 """Passes large objects between processes of one machine in files of shared memory.
 
 The writer sends the file's name to the reader. The reader maps the file copy-on-write: so an object uses the
-file's memory until it is changed. Between machines, objects travel inside the messages.
+file's memory until it is changed. `file_transfers` copies files between machines.
 
 Writing to new memory takes several times as long as writing to used memory. So files that are no longer
 needed are kept for a while as spare files, and written again. A process also keeps the mappings of the large
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import hashlib
 import itertools
 import mmap
 import os
@@ -28,10 +29,10 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared memory for these files
     import fcntl
@@ -157,23 +158,35 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
     body = pickling.dumps(obj, 5, keep, by_name=by_name)
     if not buffers and len(body) < LARGE_BYTES:
         return False
-    draft = f"{os.path.dirname(path)}/.{_new_name()}"
     try:
-        file = _take_spare(draft) if may_reuse else 0
-        file = file or os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
-        try:
-            _write(file, [memoryview(body), *buffers], note)
-        finally:
-            os.close(file)
-        os.rename(draft, path)
+        with new_file(path, may_reuse=may_reuse) as (file, _):
+            write_parts(file, [memoryview(body), *buffers], note)
     except OSError:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(draft)
         return False
     return True
 
 
-def _write(file: int, parts: Sequence[memoryview], note: int) -> None:
+@contextlib.contextmanager
+def new_file(path: str = "", *, may_reuse: bool = True) -> Iterator[tuple[int, str]]:
+    """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`."""
+    name = _new_name()
+    path = path or _path(name)
+    draft = f"{os.path.dirname(path)}/.{name}"
+    try:
+        file = _take_spare(draft) if may_reuse else 0
+        file = file or os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+        try:
+            yield file, name
+        finally:
+            os.close(file)
+        os.rename(draft, path)
+    except BaseException:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(draft)
+        raise
+
+
+def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
     sizes = [part.nbytes for part in parts]
     starts = _starts(sizes)
     head = HEAD.pack(note, len(sizes)) + struct.pack(f"={len(sizes)}Q", *sizes)
@@ -273,13 +286,13 @@ class Content:
             os.close(file)
         self.note, count = HEAD.unpack_from(content)
         sizes = struct.unpack_from(f"={count}Q", content, HEAD.size)
-        self._parts = [
+        self.parts = [
             content[start : start + size] for start, size in zip(_starts(sizes), sizes, strict=True)
         ]
 
     def load(self) -> Any:
         """Return the object. Raises what unpickling raises."""
-        body, *buffers = self._parts
+        body, *buffers = self.parts
         return unpickling.load(body, buffers)
 
 
@@ -301,6 +314,25 @@ def read(name: str) -> Any:
     return Content(_path(name)).load()
 
 
+def is_own(name: str) -> bool:
+    return name.startswith(f"{_own_mark[0]}-")
+
+
+def hash_of(name: str) -> str:
+    """Return the hash of a file's object. Raises FileNotFoundError."""
+    parts = Content(_path(name)).parts
+    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()
+
+
+@contextlib.contextmanager
+def opened(name: str) -> Iterator[tuple[BinaryIO, int]]:
+    """Yield a file and the size of its content: it may have been a larger spare file."""
+    content = Content(_path(name))  # while this exists, nobody writes to the file
+    sizes = [len(part) for part in content.parts]
+    with open(_path(name), "rb") as file:
+        yield file, _starts(sizes)[-1] + sizes[-1]
+
+
 def claim(name: str) -> str:
     """Make another process's file one of this process, and return its new name. Raises FileNotFoundError."""
     own = _new_name()
@@ -313,6 +345,7 @@ class OwnFile:
 
     def __init__(self, name: str) -> None:
         weakref.finalize(self, remove, name)
+        self.size = size(name)
 
 
 def size(name: str) -> int:

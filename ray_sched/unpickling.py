@@ -31,7 +31,7 @@ executor."""
 
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
     """Return the object in a pickle. Raises what unpickling raises."""
-    if not _has_sent_class(body) and not (pickling.executors_python and _has_code(body)):
+    if len(body) < 32 or not (_has_sent_class(body) or (pickling.executors_python and _has_code(body))):
         return pickle.loads(body, buffers=buffers)
     return _Unpickler(io.BytesIO(body), buffers=buffers).load()
 

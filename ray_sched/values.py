@@ -164,6 +164,14 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
     return to_value(obj, by_name=by_name).SerializeToString(deterministic=True)
 
 
+def dumps_small(obj: Any) -> bytes | None:
+    """As `dumps` for numbers, and for short texts and bytes; None for other objects."""
+    kind = type(obj)
+    if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
+        return None
+    return dumps(obj) if kind is str else delimited(1, pickle.dumps(obj, PROTOCOL))
+
+
 def loads(raw: bytes) -> Any:
     """Return the object in a serialized `Value`. Raises as `from_value` does."""
     return from_value(parse(cb.Value, raw))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final, cast
 
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
@@ -31,6 +31,9 @@ class Needs:
         """Each with the place of its result in the message."""
         self.files: list[OwnFile] = []
         """In shared memory."""
+
+
+NO_NEEDS: Final = Needs()
 
 
 def add_arguments(
@@ -102,14 +105,19 @@ def messages_in(call: cb.FunctionCall | cb.DagCall) -> Sequence[cb.FunctionCall 
     return messages
 
 
+def arguments_in(call: cb.FunctionCall | cb.DagCall) -> list[cb.Arguments]:
+    if isinstance(call, cb.FunctionCall):
+        return [call.arguments]
+    return [
+        each for message in messages_in(call) for each in cast(cb.DagCall, message).function_args.values()
+    ]
+
+
 def move_into_message(call: cb.FunctionCall | cb.DagCall) -> None:
     """Replace arguments in shared memory by their content."""
-    for message in messages_in(call):
-        if isinstance(message, cb.FunctionCall):
-            values = [*message.arguments.values]
-        else:
-            values = [value for arguments in message.function_args.values() for value in arguments.values]
-        for value in values:
+    for arguments in arguments_in(call):
+        arguments.origin = ""
+        for value in arguments.values:
             if value.shared:
                 whole = value.whole
                 value.CopyFrom(to_value(from_value(value)))

@@ -18,22 +18,31 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from ray_sched.client import nesting, spans
-from ray_sched.client.arguments import Needs, messages_in, move_into_message, when_complete
+from ray_sched.client.arguments import (
+    NO_NEEDS,
+    Needs,
+    arguments_in,
+    messages_in,
+    move_into_message,
+    when_complete,
+)
+from ray_sched.client.batches import Batches
 from ray_sched.client.connection import Connection
 from ray_sched.client.future import Future
+from ray_sched.client.large_values import LargeValues
 from ray_sched.client.meaning import hash_arguments
+from ray_sched.client.open_call import OpenCall
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.presence import Presence
+from ray_sched.client.presence import Presence, at_exit
 from ray_sched.client.printed_lines import PrintedLines
 from ray_sched.client.remote_errors import title
 from ray_sched.client.renewal import Register, Renewals
 from ray_sched.client.replies import response_in
-from ray_sched.client.request_builders import Continuation, build_call, build_dag_call
+from ray_sched.client.request_builders import Continuation, build_call, build_dag_call, build_small_call
 from ray_sched.client.retries import QUEUE_FULL, Retry, retry_after
 from ray_sched.client.streams import Items
 from ray_sched.core.destination import ONCE
@@ -48,11 +57,12 @@ from ray_sched.errors import (
     RaySchedError,
 )
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.kvs.lattices import Lattice
-from ray_sched.shared_files import OwnFile, claim
+from ray_sched.shared_files import LARGE_BYTES, OwnFile, claim
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.codec import PROGRESS, SHARED, STORED, WANTS_REASON, WATCH, parse
+from ray_sched.wire.codec import PROGRESS, RESULTS_ID, SHARED, STORED, WANTS_REASON, WATCH, parse
 
 STORE_WAIT_S: Final = 1.0
 """Our key-value store answers when there is a result, or after this time."""
@@ -71,38 +81,6 @@ CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
 
 
-@dataclass(eq=False, slots=True)
-class _Call:
-    """A call without a result."""
-
-    future: Future[Any]
-    port: int
-    message: cb.FunctionCall | cb.DagCall
-    timeout_s: float
-    """For the scheduler's reply."""
-    options: Options
-    needs: Needs
-    waits_for_room: bool = True
-    """Repeat the call while the scheduler's queue is full."""
-    id: str = ""
-    """Empty until it is sent, and while it waits to be repeated."""
-    sent_at: float = 0.0
-    attempts: int = 0
-    failures: int = 0
-    """Attempts that count against `retries`."""
-    register: Register | None = None
-    """Registers its function or DAG if that is due; None if its name is all that is known."""
-    is_renewed: bool = False
-    """Whether its function or DAG was registered again for it."""
-    held: list[bytes | Lattice] | None = None
-    """Results that came while the call was being cancelled; None if it is not."""
-    items: Items | None = None
-    """Takes the items of its generator."""
-    context: contextvars.Context | None = None
-    """Where it was made, if its prints are shown."""
-    printed: dict[str, PrintedLines] | None = None
-
-
 class Calls:
     """The calls of one client. Thread-safe."""
 
@@ -114,15 +92,19 @@ class Calls:
         self._is_legacy = is_legacy
         self.renewals = Renewals()
         self.shows_prints = False
+        self.sends_batches = False
+        """Whether the scheduler takes several calls in one message."""
+        self._batches = Batches(connection, self._on_reply)
+        self._for_futures = connection.host, self._receive_until, self._cancel
         self._printing = threading.Lock()
-        self._shares = not is_legacy and connection.is_local
-        """Whether large arguments go through shared memory."""
+        self.large_values = LargeValues(not is_legacy and connection.is_local)
+        self._has_files = False
         self.program = uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/programs.py`."""
         self._presence: Presence | None = None
         self._numbers = itertools.count(1)
-        self._unfinished: dict[Future[Any], _Call] = {}
-        self._in_flight: dict[str, _Call] = {}
+        self._unfinished: dict[Future[Any], OpenCall] = {}
+        self._in_flight: dict[str, OpenCall] = {}
         """The unfinished calls that were sent, by id; the oldest first."""
         self._search_planned = threading.Lock()
         """Held while a search for lost results is planned."""
@@ -155,27 +137,30 @@ class Calls:
         timeout_s: float,
         register: Register | None = None,
         items: Items | None = None,
+        function: bytes = b"",
     ) -> Future[Any]:
-        """Call a function. For `register` and `items` see `_Call`. Raises BadMessageError,
-        NotRunningError."""
+        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`.
+
+        Raises BadMessageError, NotRunningError.
+        """
+        future = self._future(_function_named(name), response_key, options)
+        if options is DEFAULTS and not (keywords or future.key or items or function or spans.are_on()):
+            prints = (logging.root.level or 1) if self.shows_prints else 0
+            common = self._connection.reply_to, consistency, prints, self.large_values.origin
+            if (body := build_small_call(name, args, future.id, common)) is not None:
+                self._begin(
+                    OpenCall(future, ports.FUNCTION_CALL, body, timeout_s, options, NO_NEEDS, register)
+                )
+                return future
         needs = Needs()
-        future = self._future(f"function {title(name)!r}", response_key, options)
         message = build_call(
             future.what, name, args, needs, keywords,
             response_key=future.key or "", consistency=consistency,
-            shares=self._shares, **self._reply_fields(future),
+            shares=self.large_values.may_use_files(options, bool(future.key)), **self._reply_fields(future),
         )  # fmt: skip
+        message.function = function
         self._start(
-            _Call(
-                future,
-                ports.FUNCTION_CALL,
-                message,
-                timeout_s,
-                options,
-                needs,
-                register=register,
-                items=items,
-            )
+            OpenCall(future, ports.FUNCTION_CALL, message, timeout_s, options, needs, register, items)
         )
         return future
 
@@ -192,15 +177,15 @@ class Calls:
         timeout_s: float,
         register: Register | None = None,
     ) -> Future[Any]:
-        """Call a DAG. For `register` see `_Call`. Raises BadMessageError, NotRunningError."""
+        """Call a DAG. For `register` see `OpenCall`. Raises BadMessageError, NotRunningError."""
         needs = Needs()
         future = self._future(f"DAG {title(name)!r}", output_key, options)
         message = build_dag_call(
             name, args, needs, continuation,
             output_key=future.key or "", consistency=consistency, client_id=client_id,
-            shares=self._shares, **self._reply_fields(future),
+            shares=self.large_values.may_use_files(options, bool(future.key)), **self._reply_fields(future),
         )  # fmt: skip
-        self._start(_Call(future, ports.DAG_CALL, message, timeout_s, options, needs, register=register))
+        self._start(OpenCall(future, ports.DAG_CALL, message, timeout_s, options, needs, register=register))
         return future
 
     def send(
@@ -223,7 +208,7 @@ class Calls:
             _store_result(message, future.key)
         port = ports.DAG_CALL if is_dag else ports.FUNCTION_CALL
         self._start(
-            _Call(future, port, message, timeout_s, DEFAULTS, Needs(), waits_for_room=False, items=items)
+            OpenCall(future, port, message, timeout_s, DEFAULTS, Needs(), waits_for_room=False, items=items)
         )
         return future
 
@@ -232,6 +217,7 @@ class Calls:
 
         With `force`, also a call that runs is stopped. Raises TimedOutError, NotRunningError.
         """
+        self._batches.send()
         message = cb.FunctionCall(id=id, cancel=cb.RUNNING if force else cb.WAITING)
         parts = [message.SerializeToString(), WANTS_REASON]
         what = f"cancel call {id}"
@@ -243,6 +229,7 @@ class Calls:
 
     def cancel_all(self) -> None:
         """Cancel the calls that no executor has yet, without waiting for each."""
+        self._batches.send()
         ids = [] if self._is_legacy else [call.id for call in list(self._unfinished.values()) if call.id]
         parts = [[cb.FunctionCall(id=id, cancel=cb.WAITING).SerializeToString()] for id in ids[:-1]]
         with contextlib.suppress(RaySchedError):
@@ -274,11 +261,32 @@ class Calls:
 
     def close(self) -> None:
         """End all unfinished calls with NotRunningError. On the executors they go on."""
+        self._batches.send()
         self.close_streams()
+        self._leave_files()
+        self.large_values.close()
         if self._presence is not None:
             self._presence.say_goodbye()
         for call in list(self._unfinished.values()):
             self._fail(call, NotRunningError("the client was closed before the result came"))
+
+    def _leave_files(self) -> None:
+        """Let the calls go on whose arguments are in files, which end with this client."""
+        with contextlib.suppress(RaySchedError):
+            for call in [
+                each for each in [*self._in_flight.values()] if each.needs.files and not each.has_files
+            ]:
+                timeout_s = call.timeout_s + sum(file.size for file in call.needs.files) / SLOWEST_BYTES_PER_S
+                if self._cancel(call.future, force=False):  # it was in the queue
+                    call.future.set_exception(NotRunningError("the client was closed before the result came"))
+                    move_into_message(call.message)
+                    self._connection.request(
+                        call.port, [call.serialized(), WANTS_REASON], "send a call again", timeout_s
+                    )
+
+                until = time.monotonic() + timeout_s * bool(self.large_values.origin)
+                while not (call.has_files or call.future.done(LONGEST_POLL_S)) and time.monotonic() < until:
+                    continue
 
     # --- sending ---
 
@@ -289,15 +297,17 @@ class Calls:
             prefix = detached(prefix)
         id = f"{prefix}-{next(self._numbers)}"
         stored_at = key or (id if self._is_legacy else None)
-        return Future(
-            what, id, stored_at, self._connection.host, self._connection.receive_until, self._cancel
-        )
+        return Future(what, id, stored_at, *self._for_futures)
+
+    def _receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
+        self._batches.send()
+        self._connection.receive_until(is_done, timeout_s)
 
     def _reply_fields(self, future: Future[Any]) -> dict[str, Any]:
         """Return the address for the result. An original scheduler has no fields for it."""
         return {} if self._is_legacy else {"id": future.id, "reply_to": self._connection.reply_to}
 
-    def _start(self, call: _Call) -> None:
+    def _start(self, call: OpenCall) -> None:
         """Send a call now, or when the futures among its arguments are done."""
         options, message = call.options, call.message
         if self._is_legacy:
@@ -310,7 +320,6 @@ class Calls:
                     f"{call.future.what}: an original scheduler supports neither time_limit_s nor key"
                 )
         elif self.shows_prints:
-            call.context = contextvars.copy_context()
             for part in messages_in(message):
                 part.prints = max(1, logging.root.level)
         if call.items is not None:
@@ -331,6 +340,18 @@ class Calls:
                     _store_result(part, ONCE + call.future.id)
         if spans.are_on() and not message.traceparent:
             message.traceparent = spans.of_call(call.future.what, call.future)
+        if call.needs.files and not self._has_files:
+            self._has_files = True
+            self.large_values.serve()
+            at_exit(self._leave_files)
+        if origin := self.large_values.origin:
+            for arguments in arguments_in(message):
+                arguments.origin = origin
+        self._begin(call)
+
+    def _begin(self, call: OpenCall) -> None:
+        if self.shows_prints:
+            call.context = contextvars.copy_context()
         self._unfinished[call.future] = call
         if call.needs.futures:
             when_complete(call.needs, call.future.what, partial(self._send, call), partial(self._fail, call))
@@ -341,43 +362,47 @@ class Calls:
             del self._unfinished[call.future]
             raise
 
-    def _send(self, call: _Call) -> None:
-        future, message = call.future, call.message
+    def _send(self, call: OpenCall) -> None:
+        future = call.future
         if future not in self._unfinished:  # it was cancelled
             return
         if call.attempts:
             future.id = f"{first_id(future.id)}.{call.attempts}"
-            for part in () if self._is_legacy else messages_in(message):
+            for part in () if self._is_legacy else messages_in(call.message):
                 part.id = future.id
             if call.options.key:
-                message.attempt = call.attempts
+                call.message.attempt = call.attempts
         elif call.options.key is not None:
-            hash_arguments(message)
+            hash_arguments(call.message)
         id = call.id = future.id
-        parts = [message.SerializeToString()]
-        if not self._is_legacy:
-            parts.append(WANTS_REASON)
+        body = call.serialized()
         call.attempts += 1
         call.sent_at = time.monotonic()
         self._in_flight[id] = call
-        what = f"call {future.what}"
-        on_reply = partial(self._on_reply, id, what)
         try:
-            self._connection.send_request(call.port, parts, what, call.timeout_s, on_reply)
+            may_wait = self.sends_batches and call.port == ports.FUNCTION_CALL
+            if not (
+                may_wait and self._batches.add(id, body, call.timeout_s, len(self._in_flight), call.sent_at)
+            ):
+                self._batches.send()
+                parts = [body] if self._is_legacy else [body, WANTS_REASON]
+                self._connection.send_request(
+                    call.port, parts, f"call {future.what}", call.timeout_s, partial(self._on_reply, id)
+                )
         except BaseException:
             del self._in_flight[id]
             raise
-        if not self._is_legacy:
+        if (call.sent_at >= self._next_check or not self._search_planned.locked()) and not self._is_legacy:
             self._check_scheduler(call.sent_at)
             self._plan_search()
 
-    def _repeat(self, call: _Call, retry: Retry) -> None:
+    def _repeat(self, call: OpenCall, retry: Retry) -> None:
         self._in_flight.pop(call.id, None)
-        call.id, call.printed = "", None
+        call.id, call.printed, call.has_files = "", None, False
         if not retry.pause_s:  # the call has waited already
             call.message.priority = call.options.priority + 1
         if retry.without_shared_memory:
-            self._shares = False
+            self.large_values.use_messages()
             move_into_message(call.message)
 
         def send() -> None:
@@ -388,7 +413,7 @@ class Calls:
 
         self._connection.call_later(retry.pause_s * random.uniform(0.5, 1.5), send)
 
-    def _renew(self, call: _Call) -> bool:
+    def _renew(self, call: OpenCall) -> bool:
         """Register the call's function or DAG again, and repeat the call. Return False if that is not
         possible."""
         register = call.register or self.renewals.by_name.get(call.message.name)
@@ -425,13 +450,13 @@ class Calls:
 
     # --- replies and results ---
 
-    def _on_reply(self, id: str, what: str, reply: list[bytes] | RaySchedError) -> None:
+    def _on_reply(self, id: str, reply: list[bytes] | RaySchedError) -> None:
         """The scheduler accepted the call, refused it, or did not reply."""
+        if (call := self._in_flight.get(id)) is None:
+            return
         try:
-            response_in(reply, what)
+            response_in(reply, f"call {call.future.what}")
         except RaySchedError as error:
-            if (call := self._in_flight.get(id)) is None:
-                return
             if isinstance(error, QueueFullError) and call.waits_for_room:
                 self._repeat(call, QUEUE_FULL)
             elif not (isinstance(error, NoSuchDagError) and self._renew(call)):
@@ -442,10 +467,18 @@ class Calls:
 
     def _on_result(self, id: str, value: bytes) -> None:
         """An executor sent a result, or where it is (see `wire/codec.py`)."""
+        if id == RESULTS_ID:
+            results = parse(cb.Results, value)
+            for each in zip(results.ids[:], results.values[:], strict=True):
+                self._on_result(*each)
         call = self._in_flight.get(id)
         if call is None:
             return
-        if value.startswith(PROGRESS):
+        if not value.startswith((PROGRESS, SHARED, WATCH, STORED)):
+            if len(value) >= LARGE_BYTES:  # the next one can come as a file
+                self.large_values.serve()
+            self._deliver(id, value)
+        elif value.startswith(PROGRESS):
             self._on_progress(call, parse(cb.Progress, value[len(PROGRESS) :]))
         elif value.startswith(SHARED):
             result = cb.Value.FromString(value)
@@ -454,15 +487,15 @@ class Calls:
             self._deliver(id, result.SerializeToString())
         elif value.startswith(WATCH):
             self._wait_for_key(id, value[len(WATCH) :].decode())
-        elif not value.startswith(STORED):
-            self._deliver(id, value)
         elif call.options == DEFAULTS:
             self._finish(call, partial(self._read, value[len(STORED) :].decode()))
         else:  # whether the call is repeated depends on the result
             self._wait_for_key(id, value[len(STORED) :].decode())
 
-    def _on_progress(self, call: _Call, progress: cb.Progress) -> None:
-        if call.items is not None and progress.HasField("item"):
+    def _on_progress(self, call: OpenCall, progress: cb.Progress) -> None:
+        if progress.has_files:
+            call.has_files = True
+        elif call.items is not None and progress.HasField("item"):
             call.items.add(progress)
         elif call.context is not None:
             with self._printing:
@@ -487,12 +520,12 @@ class Calls:
             call.failures += retry.is_failure
             self._repeat(call, retry)
 
-    def _finish(self, call: _Call, result: bytes | Lattice | Callable[[], Lattice]) -> None:
+    def _finish(self, call: OpenCall, result: bytes | Lattice | Callable[[], Lattice]) -> None:
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_result(result)  # type: ignore[arg-type]  # see `Future`
 
-    def _fail(self, call: _Call, error: BaseException) -> None:
+    def _fail(self, call: OpenCall, error: BaseException) -> None:
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_exception(error)
@@ -573,6 +606,11 @@ class Calls:
         reason = f"the scheduler on {host} has not answered for {SILENT_S:g} s: is it still running?"
         for call in list(self._in_flight.values()):
             self._fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
+
+
+@lru_cache(maxsize=1024)
+def _function_named(name: str) -> str:
+    return f"function {title(name)!r}"
 
 
 def _store_result(message: cb.FunctionCall | cb.DagCall, key: str) -> None:

@@ -107,7 +107,10 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
         raise
     client = Client(connection, kvs, timeout_s=timeout_s, is_legacy=group is None, reopen=reconnect)
     client.calls.shows_prints = True
+    client.calls.sends_batches = bool(group)
     client.has_only_ours = ONLY_OURS in (group or "").split()
+    if client.has_only_ours and own_keys is None and not relay_port:
+        client.calls.large_values.allow_transfers(local_ip)
     if nesting.home is None:  # else the calls belong to the programs that call functions here
         versions = Versions.parse(group or "")
         pickling.executors_python = versions.python if versions and versions.python != PYTHON else None

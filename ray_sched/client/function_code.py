@@ -57,10 +57,9 @@ def build_function(
         has_array = any(
             type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.data
         )
-        protocol = 5 if has_array and large is not None else PROTOCOL
-        code, needs_modules = pickling.dumps_by_name(
-            body, protocol, file=None if large is None else Pieces(large)
-        )
+        file = None if large is None else Pieces(large)
+        on_buffer = file.on_buffer if file and has_array else None
+        code, needs_modules = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file)
         if needs_modules or captured.variables or large:
             value = cb.Value(named=code, variables=_pickled_variables(captured, large))
             value.data_bytes = sum(len(piece.content) for piece in large or ())
@@ -68,7 +67,7 @@ def build_function(
                 value.body = _with_code(body, name)
         else:
             value = cb.Value(body=code)
-        signature = signature_of(body)
+        signature = "" if expires else signature_of(body)
     except OtherPythonError:
         raise
     except Exception as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,6 +16,7 @@ from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.registration import Registration, qualified_name
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
+from ray_sched.core.registry import SEVERAL
 from ray_sched.errors import RaySchedError
 from ray_sched.pickling import by_value
 
@@ -48,34 +48,6 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
         call.is_async = is_async(function)
     call.function = function  # for its signature
     return by_value(call, plain, function)
-
-
-def several(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function that makes several calls of `function`, until a time is over.
-
-    It returns their results, the errors in parts by their positions, and the time that the calls took.
-    """
-
-    def ray_sched_several(library: Any, items: Sequence[tuple[Any, ...]], budget_s: float) -> Any:
-        # This import fails on an original executor, before anything has run.
-        from ray_sched.client.remote_errors import parts_of
-
-        results: list[Any] = []
-        errors: dict[int, tuple[str, bytes, str]] = {}
-        began = time.monotonic()
-        run_s = 0.0
-        for item in items:
-            try:
-                results.append(library.completed(function(*item)))
-            except BaseException as error:
-                errors[len(results)] = parts_of(error)
-                results.append(None)
-            run_s = time.monotonic() - began
-            if run_s >= budget_s:
-                break
-        return results, errors, run_s
-
-    return by_value(ray_sched_several, several, function)
 
 
 # --- in the client ---
@@ -167,13 +139,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             self._client, self._name, self._consistency, options=options, function=self.function
         )
 
-    @property
-    def size(self) -> int:
-        """How many bytes this client has stored to register the function."""
-        return self._name.size if isinstance(self._name, Registration) else 0
-
-    def many(self) -> RemoteFunction[..., Any] | None:
-        """Return the remote `several(function)`; None if each call needs its own message."""
+    def many(self) -> Callable[..., Future[Any]] | None:
+        """Return what calls `executor.calling.call_several`; None if each call has to be one by itself."""
         options = self._options
         if (
             options.retries
@@ -182,10 +149,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             or is_async(self.function)
         ):
             return None
-        registration = self._name.wrapped(several) if isinstance(self._name, Registration) else None
-        if registration is None or self._client.is_legacy:
-            return None
-        return RemoteFunction(self._client, registration, self._consistency, options=options)
+        return None if self._client.is_legacy else lambda *args: self._call(args, suffix=SEVERAL)
 
     def __call__(self, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the function on an executor."""
@@ -238,10 +202,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         consistency: str | None = None,
         timeout_s: float | None = None,
         items: Items | None = None,
+        suffix: str = "",
     ) -> Future[R]:
         client = self._client
         try:
-            name = self.name
+            name, body = (self._name, b"") if isinstance(self._name, str) else self._name.for_call()
         except RaySchedError as error:
             if isinstance(error, ValueError) or items:  # a mistake of the caller, or it gets no future
                 raise
@@ -250,7 +215,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         if options.key is not None and isinstance(self._name, Registration):
             options = replace(options, meaning=self._name.meaning)
         return client.calls.call(
-            name,
+            name + suffix,
             args,
             keywords,
             options=options,
@@ -259,6 +224,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             timeout_s=client.timeout_or_default(timeout_s),
             register=self._name.register if isinstance(self._name, Registration) else None,
             items=items,
+            function=body,
         )
 
     def _by_position(self, args: Any, keywords: Any) -> tuple[Sequence[Any], dict[str, Any]]:

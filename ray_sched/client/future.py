@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import concurrent.futures
 import itertools
+import threading
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED
+from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from ray_sched.client import nesting
@@ -30,6 +32,22 @@ from ray_sched.wire.codec import parse
 R = TypeVar("R")
 
 _ENDED: Final = (FINISHED, CANCELLED, CANCELLED_AND_NOTIFIED)
+
+
+class _Condition(_thread.RLock):  # type: ignore[misc]
+    """What a future needs of `threading.Condition`. That takes 1 KB, and few futures are ever waited for."""
+
+    __slots__ = ("waiting",)
+    waiting: threading.Condition | None
+
+    def wait(self, timeout: float | None = None) -> None:
+        self.waiting = self.waiting or threading.Condition(self)
+        self.waiting.wait(timeout)
+
+    def notify_all(self) -> None:
+        if self.waiting is not None:
+            self.waiting.notify_all()
+            self.waiting = None
 
 
 class Future(concurrent.futures.Future[R], Generic[R]):
@@ -61,7 +79,12 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
         `set_result` takes a serialized `Value`, a lattice, or a function that reads the lattice.
         """
-        super().__init__()
+        # As the standard library's constructor, but with a smaller condition.
+        condition: Any = _Condition()
+        self._condition, condition.waiting = condition, None
+        self._state, self._result, self._exception = PENDING, None, None
+        self._waiters = []
+        self._done_callbacks: list[Any] = []
         self._receive_until = receive_until
         self._cancel = cancel
         self._host = host
@@ -178,6 +201,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def _wait(self, timeout: float | None) -> BaseException | None:
         """Wait until the call has ended. Return its error if it ended without a result."""
+        if self._state == FINISHED:
+            return self._exception
         if self._has_ended():
             return super().exception()
         until = None if timeout is None else time.monotonic() + timeout
@@ -192,13 +217,13 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                 ) from None
 
     def _received(self) -> bytes | Lattice:
-        received: Any = super().result()
+        received: Any = self._result
         result: bytes | Lattice = received() if callable(received) else received
         return result
 
     def _wait_for_outcome(self, timeout: float | None) -> tuple[Any, BaseException | None]:
         if self._outcome is None:
-            error = self._wait(timeout)
+            error = self._exception if self._state == FINISHED else self._wait(timeout)
             self._outcome = self._decode(self._received()) if error is None else (None, error)
         return self._outcome
 
@@ -212,7 +237,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             result = from_value(value)
         except BadMessageError as error:
             return None, BadMessageError(f"the result of {self.what} cannot be read: {error}")
-        refusal = as_error(result)
+        refusal = as_error(result) if type(result) is tuple else None
         return (result, None) if refusal is None else (None, error_of(value, refusal, self.what, self.why))
 
 

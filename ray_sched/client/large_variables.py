@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched import unpickling
 from ray_sched.client import nesting
 from ray_sched.core.registry import FUNCTIONS, GENERATED_MARK
-from ray_sched.errors import FunctionNotFoundError, KeyMissingError
+from ray_sched.errors import FunctionNotFoundError
 from ray_sched.values import PROTOCOL
 
 LARGE_BYTES: Final = 1 << 20
@@ -36,6 +36,15 @@ class Pieces:
     def __init__(self, large: list[Piece]) -> None:
         self._large = large
         self._pieces: list[bytes | str] = []
+        self._buffers: list[str] = []
+
+    def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        """Return whether an array of protocol 5 stays in the pickle. Executors map the others."""
+        if len(view := buffer.raw()) < LARGE_BYTES:
+            return True
+        self._large.append(_piece(view))
+        self._buffers.append(self._large[-1].name)
+        return False
 
     def write(self, content: Any) -> None:
         view = pickle.PickleBuffer(content).raw()
@@ -47,10 +56,14 @@ class Pieces:
 
     def getvalue(self) -> bytes:
         small = [piece for piece in self._pieces if isinstance(piece, bytes)]
-        return b"".join(small) if len(small) == len(self._pieces) else pickle.dumps(self, PROTOCOL)
+        return (
+            b"".join(small)
+            if len(small) == len(self._pieces) and not self._buffers
+            else pickle.dumps(self, PROTOCOL)
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _assembled, (self._pieces,)
+        return _assembled, (self._pieces, self._buffers)
 
 
 def _piece(view: memoryview) -> Piece:
@@ -65,12 +78,10 @@ def _piece(view: memoryview) -> Piece:
     return piece
 
 
-def _assembled(pieces: list[bytes | str]) -> Any:
-    read = nesting.home and nesting.home.read
+def _assembled(pieces: list[bytes | str], buffers: list[str]) -> Any:
+    read = nesting.home and nesting.home.read_piece
     if not read:
         raise FunctionNotFoundError("only executors can load a function with large variables")
-    try:
-        whole = b"".join(read(FUNCTIONS + piece) if isinstance(piece, str) else piece for piece in pieces)
-    except KeyMissingError:
-        raise FunctionNotFoundError("a large variable of the function has expired") from None
-    return unpickling.load(whole)
+    whole = b"".join(read(FUNCTIONS + piece) if isinstance(piece, str) else piece for piece in pieces)
+    contents = [memoryview(read(FUNCTIONS + name)) for name in buffers]
+    return unpickling.load(whole, [bytearray(each) if each.readonly else each for each in contents])

@@ -4,8 +4,7 @@ Calls of a short function share messages: up to `MOST_IN_MESSAGE` calls in one, 
 How many depends on the function's run time. After `BUDGET_S`, an executor returns the calls that it has not
 started, and they are sent again. So a long call among short ones delays few others.
 
-If an executor ends, all calls that it had end with an error. Each of them may have been the reason. So with
-`errors="return"`, short ones run again, one after the other.
+If an executor ends, any call of its message may have been the reason. So these run again, one by one.
 """
 
 from __future__ import annotations
@@ -23,11 +22,18 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
-from ray_sched.client import nesting
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
 from ray_sched.client.remote_errors import RemoteTraceback, error_of
-from ray_sched.errors import BadMessageError, ExecutionError, ExecutorDiedError, TimedOutError
+from ray_sched.client.shared_values import Shared
+from ray_sched.errors import (
+    BadMessageError,
+    ExecutionError,
+    ExecutorDiedError,
+    FunctionNotFoundError,
+    TimedOutError,
+)
+from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")
@@ -44,11 +50,8 @@ MOST_IN_MESSAGE: Final = 100
 TARGET_S: Final = 0.005
 """How long the calls of one message should take together."""
 BUDGET_S: Final = 0.01
-BYTES_PER_CALL: Final = 10_000
-"""Calls that share messages need a function of their own, with the same data. Uploading so many bytes takes
-as long as a call with its own message. So a large function is uploaded again only for many calls."""
-SHORT_S: Final = 0.05
-"""An executor may have several calls of a function that takes less."""
+_RESOLVED: Final = frozenset((Future, Shared, CloudburstReference))
+"""Arguments that stand for other values, but not within a list."""
 
 Item = tuple[Any, ...]
 """The arguments of one call."""
@@ -109,16 +112,14 @@ class Mapping:
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
         self._call = function
         self._call_many = function.many() if isinstance(function, RemoteFunction) else None
-        self._sent_alone = 0
+        self._is_together = self._call_many is not None
         self._arguments = iter(arguments)
         self._message_size = 1
         """Calls in the next message."""
         self._is_measured = threading.Event()
         self._changed = threading.Condition()
         self._in_flight = self._unread = 0
-        self._is_read = self._is_stopped = self._is_paused = False
-        self._shortest_s = math.inf
-        """The time of the fastest call, as far as it is known."""
+        self._is_read = self._is_stopped = False
         self._sent: queue.SimpleQueue[_Call | _Batch | BaseException | None] = queue.SimpleQueue()
         """The calls in order. None, or an error, marks the end."""
         self._thread: threading.Thread | None = None
@@ -177,8 +178,8 @@ class Mapping:
                         self._unread -= 1
                         if self._unread == MOST_UNREAD - 1:
                             self._changed.notify_all()
-                    if self._returns_errors and isinstance(result, _Error) and self._is_unclear(result):
-                        result = self._alone(result.item)
+                    if isinstance(result, _Error) and self._is_unclear(result):
+                        result = next(self._results_of(self._make_call(result.item)))
                     if isinstance(result, _Error):
                         result = _with_note(result, number)
                         if not self._returns_errors:
@@ -211,25 +212,8 @@ class Mapping:
             yield from self._results_of(following)
 
     def _is_unclear(self, failed: _Error) -> bool:
-        """Return whether the error may be that of another call on the same executor."""
-        if failed.shared > 1:
-            return isinstance(failed.error, (ExecutorDiedError, BadMessageError))
-        return type(failed.error) is ExecutorDiedError and self._shortest_s < SHORT_S
-
-    def _alone(self, item: Item) -> Any:
-        """Make a call while no other one of this map is in flight."""
-        try:
-            with nesting.waiting(), self._changed:
-                self._is_paused = True
-                if not self._changed.wait_for(lambda: not self._in_flight, self._left_s()):
-                    raise TimedOutError(
-                        "the calls before the one that has to run again are not done: wait longer"
-                    )
-            return next(self._results_of(self._make_call(item)))
-        finally:
-            with self._changed:
-                self._is_paused = False
-                self._changed.notify_all()
+        """Return whether the error may be that of another call in the same message."""
+        return failed.shared > 1 and isinstance(failed.error, (ExecutorDiedError, BadMessageError))
 
     def _left_s(self) -> float | None:
         return None if self._until is None else max(0.0, self._until - time.monotonic())
@@ -261,9 +245,7 @@ class Mapping:
                 lambda: (
                     self._is_stopped
                     or (
-                        not self._is_paused
-                        and self._in_flight < MOST_IN_FLIGHT
-                        and (not self._is_read or self._unread < MOST_UNREAD)
+                        self._in_flight < MOST_IN_FLIGHT and (not self._is_read or self._unread < MOST_UNREAD)
                     )
                 )
             )
@@ -277,8 +259,7 @@ class Mapping:
 
     def _send_together(self, items: Sequence[Item]) -> bool:
         """Send calls in one message. Return False if each one needs its own."""
-        has_futures = any(isinstance(argument, Future) for item in items for argument in item)
-        if self._call_many is None or has_futures or self._sent_alone * BYTES_PER_CALL < self._size():
+        if not self._is_together or not _RESOLVED.isdisjoint(map(type, itertools.chain(*items))):
             return False
         self._count(len(items))
         try:
@@ -291,15 +272,10 @@ class Mapping:
         self._sent.put(batch)
         return True
 
-    def _size(self) -> int:
-        return self._call.size if isinstance(self._call, RemoteFunction) else 0
-
     def _send_one(self, item: Item) -> None:
-        self._sent_alone += 1
         call = self._make_call(item)
         self._count(1)
-        sent_at = time.monotonic()
-        call.future.add_done_callback(lambda future: self._on_done(1, time.monotonic() - sent_at))
+        call.future.add_done_callback(lambda future: self._on_done(1))
         self._sent.put(call)
 
     def _make_call(self, item: Item) -> _Call:
@@ -320,10 +296,9 @@ class Mapping:
 
     # --- results ---
 
-    def _on_done(self, calls: int, run_s: float = math.inf) -> None:
+    def _on_done(self, calls: int) -> None:
         with self._changed:
             self._in_flight -= calls
-            self._shortest_s = min(self._shortest_s, run_s)
             self._changed.notify_all()
 
     def _settle(self, batch: _Batch) -> None:
@@ -335,8 +310,8 @@ class Mapping:
             ended = len(batch.items)
             try:
                 results, errors, run_s = batch.future.result(0)
-            except ModuleNotFoundError:  # an original executor: no call has run
-                self._call_many = None
+            except FunctionNotFoundError:  # an original executor: no call has run
+                self._is_together = False
                 batch.rest = [self._make_call(item) for item in batch.items]
             except BaseException as error:
                 batch.results = [_Error(error, item, ended) for item in batch.items]
@@ -344,10 +319,14 @@ class Mapping:
                 for position, parts in errors.items():
                     results[position] = _Error(self._error(batch.future, parts), batch.items[position])
                 batch.results, done = results, len(results)
+                if run_s is None:
+                    self._is_together, run_s = False, math.inf
                 if left := batch.items[done:]:
                     try:
-                        batch.rest = [self._send_batch(left)]
-                        ended = done
+                        if not self._is_together:
+                            batch.rest = [self._make_call(item) for item in left]
+                        else:
+                            batch.rest, ended = [self._send_batch(left)], done
                     except Exception as error:  # the client is closed
                         results += [_Error(error, item) for item in left]
                 fitting = int(TARGET_S * done / max(run_s, 1e-9))

@@ -29,6 +29,8 @@ class Home(NamedTuple):
     keys: Keys | None
     read: Callable[[str], Any] | None = None
     """Returns the value of a key. Raises KeyMissingError."""
+    read_piece: Callable[[str], bytes | memoryview] | None = None
+    """The same for `large_variables.py`."""
 
 
 home: Home | None = None

@@ -3,6 +3,8 @@
 - if the function, something that it refers to, or a module of the program has changed,
 - after an hour, because functions without a public name expire,
 - if the group was started anew, and does not know it any more.
+
+A small function without a public name travels in its first calls instead: many are called only once.
 """
 
 from __future__ import annotations
@@ -26,9 +28,11 @@ from ray_sched.client.meaning import meaning_of
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.core.registry import GENERATED_MARK
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import BATCH_BYTES
 
 Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
 
+CALLS_WITH_BODY: Final = 10
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
 """The same for the data that these functions refer to. The latest function is always kept."""
@@ -83,21 +87,33 @@ class Registration:
         self._message: cb.Function | None = None
         """To register the function again as it was."""
         self._large: list[Piece] = []
-        self.size = 0
-        """How many bytes its code and data take."""
+        self._calls_with_body = 0
         self._snapshot: Snapshot | None = None
         self._renew_at = 0.0
         self._renewal = 0
         """`Renewals.number` when it was registered."""
         self._is_pickling = False
         self._lock = threading.RLock()
-        self._wrapped: Registration | None = None
 
-    def wrapped(self, wrap: Wrap) -> Registration | None:
-        """Return the registration of `wrap(function)`; None if the function of this name may change."""
-        if self._wrapped is None and self._public_name is None:
-            self._wrapped = Registration(self._client, self.function, None, wrap)
-        return self._wrapped
+    def for_call(self) -> tuple[str, bytes]:
+        """Return the function's name, and its body unless it is registered. Raises as `register` does."""
+        if not self._is_due():
+            return self._name, b""
+        with self._lock:
+            if self._message is None or not self._is_current():
+                self._message = self._build(self._public_name or qualified_name(self.function))
+            if not self._calls_with_body:
+                return self.register(), b""
+            self._calls_with_body -= 1
+            self._client.register_program(self._message)
+            return self._message.name, self._message.body
+
+    def _is_due(self) -> bool:
+        return not (
+            self._is_current()
+            and time.monotonic() < self._renew_at
+            and self._client.calls.renewals.number == self._renewal
+        )
 
     def register(self) -> str:
         """Register the function if that is due, and return its name.
@@ -106,7 +122,7 @@ class Registration:
         """
         renewals = self._client.calls.renewals
         number = renewals.number
-        if self._is_current() and time.monotonic() < self._renew_at and number == self._renewal:
+        if not self._is_due():
             return self._name
         with self._lock:
             title = self._public_name or qualified_name(self.function)
@@ -127,6 +143,7 @@ class Registration:
             # Another program may have replaced a public function since.
             self._renew_at = time.monotonic() + RENEW_S if message.expires else math.inf
             self._name, self._renewal = message.name, number
+            self._calls_with_body = 0
             if self._public_name is not None:
                 renewals.by_name[message.name] = self.register
             return self._name
@@ -152,7 +169,11 @@ class Registration:
             self._is_pickling = False
         message.kind, self._large = self._kind, large or []
         body = message.body
-        self.size = len(body)
+        is_small = is_private and self._client.has_only_ours and len(body) < BATCH_BYTES and not large
+        self._calls_with_body, self._renew_at = (
+            CALLS_WITH_BODY if is_small and not self._recursive_name else 0,
+            0.0,
+        )
         if is_private:
             digest = hashlib.sha256(body).hexdigest()[:12]
             message.name = self._recursive_name or f"{title}{GENERATED_MARK}{digest}"
@@ -171,6 +192,8 @@ class LatestFunctions:
         self._make = make
         self._latest: OrderedDict[Any, tuple[Any, int]] = OrderedDict()
         """The remote functions, and how many bytes their data takes."""
+        self._bytes = 0
+        self._lock = threading.Lock()
 
     def of(self, function: Any) -> Any:
         try:
@@ -182,10 +205,14 @@ class LatestFunctions:
         captured = Captured(function)
         remote = self._make(function, captured)
         if captured.is_constant:
-            self._latest[function] = remote, sum(sys.getsizeof(value) for _, value in captured.data)
-            left = sum(size for _, size in [*self._latest.values()])
-            while len(self._latest) > MAX_LATEST or (left > MAX_LATEST_BYTES and len(self._latest) > 1):
-                left -= self._latest.popitem(last=False)[1][1]
+            size = sum(sys.getsizeof(value) for _, value in captured.data)
+            with self._lock:
+                if self._latest.setdefault(function, (remote, size))[0] is remote:
+                    self._bytes += size
+                while len(self._latest) > MAX_LATEST or (
+                    self._bytes > MAX_LATEST_BYTES and len(self._latest) > 1
+                ):
+                    self._bytes -= self._latest.popitem(last=False)[1][1]
         return remote
 
 

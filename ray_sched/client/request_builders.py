@@ -4,17 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final
 
 from ray_sched.client import nesting
 from ray_sched.client.arguments import Needs, add_arguments
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.registry import GENERATED_MARK, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
-from ray_sched.values import forms_of
+from ray_sched.values import dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
+from ray_sched.wire.codec import delimited
 
 CONSISTENCIES: Final = {"normal": cb.NORMAL, "single": cb.SINGLE, "multi": cb.MULTI}
+_ID: Final = cb.FunctionCall.ID_FIELD_NUMBER
+_ARGUMENTS: Final = cb.FunctionCall.ARGUMENTS_FIELD_NUMBER
+_VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
 
 
 @dataclass(frozen=True)
@@ -132,7 +137,7 @@ def build_call(
         consistency=check_consistency(consistency),
         depth=nesting.depth_of_calls(),
     )
-    by_name = GENERATED_MARK in name
+    by_name = is_private(name)
     add_arguments(call.arguments, what, args, needs, shares, by_name)
     if keywords:
         add_arguments(call.arguments, what, [*keywords.values()], needs, shares, by_name)
@@ -140,6 +145,34 @@ def build_call(
         for value in call.arguments.values[len(args) :]:
             value.whole = True
     return call
+
+
+def build_small_call(
+    name: str, args: Sequence[Any], id: str, common: tuple[str, str, int, str]
+) -> bytes | None:
+    """Return a serialized call without a message object; None unless all arguments are numbers or short
+    texts.
+
+    `common` has the fields `reply_to`, `consistency`, `prints` and `origin`.
+    """
+    values = b""
+    for argument in args:
+        if (value := dumps_small(argument)) is None:
+            return None
+        values += delimited(_VALUES, value)
+    return (
+        _head(name, nesting.depth_of_calls(), common)
+        + delimited(_ARGUMENTS, values)
+        + delimited(_ID, id.encode())
+    )
+
+
+@lru_cache(maxsize=1024)
+def _head(name: str, depth: int, common: tuple[str, str, int, str]) -> bytes:
+    reply_to, consistency, prints, origin = common
+    call = build_call("", name, (), Needs(), reply_to=reply_to, consistency=consistency)
+    call.depth, call.prints, call.arguments.origin = depth, prints, origin
+    return call.SerializeToString()
 
 
 def build_dag_call(

@@ -32,7 +32,7 @@ from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import STORED, WANTS_REASON, delimited, parse
+from ray_sched.wire.codec import STORED, WANTS_REASON, parse
 
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
@@ -73,8 +73,7 @@ class Session:
 
         Large functions go straight to the key-value store, in parts, so that nobody waits behind them.
         """
-        if message.program and not self.is_legacy:
-            self.register_message(sources.message_of(message.program), timeout_s)
+        self.register_program(message, timeout_s)
         name, now = message.name, time.monotonic()
         known = self.calls.renewals.number, name
         is_constant = message.expires or name.startswith(LASTING_PROGRAM)
@@ -100,14 +99,21 @@ class Session:
         if is_constant:
             self._registered_at[known] = now
 
+    def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
+        """Upload the source files that a function needs, unless that was done a short time ago."""
+        if message.program and not self.is_legacy and not self._is_registered(message.program):
+            self.register_message(sources.message_of(message.program), timeout_s)
+
     def register_piece(self, piece: Piece) -> None:
         """Upload a large variable, unless that was done a short time ago."""
-        if not self._is_registered(piece.name):
-            value = (
-                delimited(cb.Value.BODY_FIELD_NUMBER, piece.content)
-                + cb.Value(type=cb.BYTES).SerializeToString()
-            )
-            self.register_message(cb.Function(name=piece.name, body=value, expires=True))
+        if self._is_registered(piece.name):
+            return
+        if self._connection.is_in_callback() or self._kvs.is_in_callback():
+            self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
+        else:  # without a message, which would copy it
+            known = self.calls.renewals.number, piece.name
+            self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)
+            self._registered_at[known] = time.monotonic()
 
     def _is_registered(self, name: str) -> bool:
         return (

@@ -7,6 +7,7 @@ sent in nanoseconds of Unix time.
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -22,12 +23,16 @@ except ImportError:
     trace = None  # type: ignore[assignment]
 
 _NAME: Final = "ray_sched"
+_HAS_VARIABLE: Final = "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
 OnError = Callable[[BaseException], None]
 
 
 def are_on() -> bool:
     """Return whether this program records spans."""
-    return trace is not None and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    # Without a provider, `get_tracer_provider` looks at the environment each time, which is slow.
+    if trace is None or (getattr(trace, "_TRACER_PROVIDER", True) is None and not _HAS_VARIABLE):
+        return False
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 def of_call(what: str, future: Future[Any]) -> str:

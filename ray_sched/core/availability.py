@@ -125,8 +125,9 @@ class Availability:
             self._update_free(executor)
 
     def set_run_time(self, function: str, run_us: int) -> None:
-        if function in self.run_us or len(self.run_us) < RUN_TIMES_KEPT:
-            self.run_us[function] = run_us
+        if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report those again that are still used
+            self.run_us.clear()
+        self.run_us[function] = run_us
 
     def _update_room(self, executor: Executor) -> None:
         can_run = (

@@ -47,7 +47,7 @@ class Destination(NamedTuple):
     @classmethod
     def of_call(cls, call: cb.FunctionCall, response_id: str = "") -> Destination:
         """Return the response key of a one-shot call, or `response_id` if the caller gave none."""
-        return cls(*of_one_shot(call, response_id))
+        return tuple.__new__(cls, of_one_shot(call, response_id))
 
     @classmethod
     def of_result(cls, schedule: cb.DagSchedule) -> Destination:
@@ -100,8 +100,9 @@ class Destination(NamedTuple):
 
 
 def of_one_shot(call: cb.FunctionCall, response_id: str) -> Plain:
-    key = call.response_key or call.id or response_id
-    return call.id or key, "", key, call.consistency != cb.NORMAL, "base", False, call.reply_to
+    id = call.id
+    key = call.response_key or id or response_id
+    return id or key, "", key, call.consistency != cb.NORMAL, "base", False, call.reply_to
 
 
 def without_continuation(call: cb.DagCall, response_id: str) -> Plain:

@@ -27,6 +27,7 @@ from ray_sched.core.executor_table import COUNT_MASK, ExecutorPool, ExecutorTabl
 from ray_sched.core.history import Decisions
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
 from ray_sched.core.references import may_refer, references_of
+from ray_sched.core.registry import SEVERAL
 from ray_sched.core.scaling import ToAdd
 from ray_sched.core.schedules import ID, common_fields
 from ray_sched.core.waiting_calls import CallQueue, WaitingCall, WaitingCalls
@@ -163,7 +164,7 @@ class Dispatcher:
         name, key, id = call.name, call.response_key or call.id, call.id
         if not name:
             raise BadMessageError("a call has to name its function")
-        kind = call.kind or self.function_kinds.get(name, CPU)
+        kind = call.kind or self.function_kinds.get(name.removesuffix(SEVERAL), CPU)
         if kind not in self._known_kinds:
             raise BadMessageError(kinds.unknown(kind, self._known_kinds))
         message, queue = message or call.SerializeToString(), self.waiting.lanes[kind].one_shot
@@ -362,6 +363,8 @@ class Dispatcher:
         """Return the executor for a one-shot call; None if it has to wait."""
         table = self._table
         room, free = table.room[kind], table.free[kind]
+        if len(room.by_ip) == 1 and not free.by_ip:  # it does not matter where the data is
+            return self._pick_with_room(room, request_without_references(name), name, now)
         if call is None:
             call = cb.FunctionCall.FromString(message)
         if call.source_hint == cb.STORAGE:
@@ -466,7 +469,7 @@ class Dispatcher:
         self._arrivals.on_function(name)
         if executor.reports:
             run_us = table.run_us.get(name, LONG_US)
-            message += self._codes.get(name, b"") + self._number(executor, run_us, now)
+            message += self._codes.get(name.removesuffix(SEVERAL), b"") + self._number(executor, run_us, now)
             self._set_last_executor(name, executor)
         else:
             table.book(executor)

@@ -114,6 +114,8 @@ class CallRequest:
     items: int = 0
     """How many items of its generator were sent."""
     is_streamed: bool = False
+    shared_bytes: int = 0
+    """The size of its result, if that is in shared memory."""
     has_next: ClassVar[bool] = False
     following: ClassVar[tuple[str, ...]] = ()
 
@@ -128,6 +130,11 @@ class CallRequest:
     @property
     def prints(self) -> int:
         return self.call.prints
+
+    @property
+    def origin(self) -> str:
+        """Where the caller has large arguments, and takes a large result."""
+        return self.call.arguments.origin
 
     @property
     def code(self) -> int:
@@ -145,7 +152,7 @@ class CallRequest:
 
     @property
     def arguments(self) -> list[cb.Value]:
-        return list(self.call.arguments.values)
+        return self.call.arguments.values[:]
 
     @property
     def is_temporary(self) -> bool:
@@ -194,6 +201,7 @@ class DagRequest:
     missed_at: float = 0.0
     shown: str = ""
     error: tuple[str, str] = ("", "")
+    shared_bytes: int = 0
 
     @classmethod
     def of(cls, schedule: cb.DagSchedule, entry: int, answer_to: Destination) -> DagRequest:
@@ -234,6 +242,10 @@ class DagRequest:
         return self.schedule.prints
 
     @property
+    def origin(self) -> str:
+        return next((each.origin for each in self.schedule.arguments.values()), "")
+
+    @property
     def is_temporary(self) -> bool:
         key = self.schedule.output_key
         return not key or key.startswith(ONCE)
@@ -259,7 +271,7 @@ class DagRequest:
     def arguments(self) -> list[cb.Value]:
         """The call's own arguments, then those from the triggers."""
         given = self.schedule.arguments
-        values = list(given[self.function].values) if self.function in given else []
+        values = given[self.function].values[:] if self.function in given else []
         for trigger in self.triggers:
             values += trigger.arguments.values
         return values

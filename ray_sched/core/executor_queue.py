@@ -208,6 +208,22 @@ class ExecutorQueue:
             ],
         )
 
+    @property
+    def first(self) -> Request | None:
+        """The request that is next, unless other work comes before, or it may be one of a batch."""
+        if not self._ready or self._pins:
+            return None
+        request = self._ready[0]
+        return request if type(request) is CallRequest or not self._is_batching(request) else None
+
+    def take_first(self) -> None:
+        """Take it off the queue. A one-shot call or a whole chain that ends needs no `Finished`."""
+        self._ready.popleft()
+
+    def add_call(self, request: CallRequest) -> None:
+        """As `handle` does for `CallArrived`."""
+        self._ready.append(request)
+
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""

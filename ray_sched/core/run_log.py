@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 MAX_RETURNED = 2_000
 """Runs that `RunLog.after` returns at most."""
@@ -38,7 +38,7 @@ class RunLog:
     """One thread may add runs while others read. `kept` is how many runs are remembered."""
 
     def __init__(self, kept: int) -> None:
-        self._runs: deque[FinishedRun] = deque(maxlen=kept)
+        self._runs: deque[tuple[Any, ...]] = deque(maxlen=kept)  # named ones take longer to make
         self._number = 0
 
     def add(
@@ -53,9 +53,7 @@ class RunLog:
     ) -> None:
         """Add a run. `failed` has its error and the traceback, or two empty texts."""
         self._number += 1
-        self._runs.append(
-            FinishedRun(self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed, arguments)
-        )
+        self._runs.append((self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed, arguments))
 
     def restore(self, runs: Sequence[FinishedRun]) -> None:
         """Add the runs of the process before. The last one, which nobody has seen yet, counts as new."""
@@ -67,4 +65,4 @@ class RunLog:
         """Return the runs that followed the run with this number; if there are too many, the latest ones."""
         missing = min(self._number - number, most)
         runs = list(self._runs)
-        return runs[-missing:] if missing > 0 else []
+        return [FinishedRun(*run) for run in runs[-missing:]] if missing > 0 else []

@@ -11,7 +11,7 @@ with the deepest call is next, then the one with the oldest (`dispatch.py`).
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -68,8 +68,11 @@ class CallQueue:
             yield from priorities.values()
 
     def add(self, call: WaitingCall) -> None:
-        self.deepest = max(self.deepest, call.depth)
-        turns = self._calls.setdefault(call.depth, {}).setdefault(call.priority, OrderedDict())
+        try:
+            turns = self._calls[call.depth][call.priority]
+        except KeyError:
+            self.deepest = max(self.deepest, call.depth)
+            turns = self._calls.setdefault(call.depth, {})[call.priority] = OrderedDict()
         calls = turns.get((call.client, call.name))
         if calls is None:
             calls = turns[call.client, call.name] = deque()
@@ -126,7 +129,7 @@ class WaitingCalls:
         self._max_bytes = max_bytes
         self.lanes = _Lanes()
         self.count = 0
-        self.number: Counter[tuple[bool, str, str]] = Counter()
+        self.number: dict[tuple[bool, str, str], int] = {}
         """The same by `is_dag`, `name` and `kind`."""
         self.bytes = 0
         self.unsaved: list[WaitingCall] = []
@@ -160,7 +163,8 @@ class WaitingCalls:
         """Add a call that was accepted before, also if the queue is full."""
         queue.add(call)
         self.count += 1
-        self.number[call.is_dag, call.name, call.kind] += 1
+        key = call.is_dag, call.name, call.kind
+        self.number[key] = self.number.get(key, 0) + 1
         self.bytes += len(call.body)
         if call.to[-1]:
             self._by_id[first_id(call.to[0])] = call
@@ -190,9 +194,9 @@ class WaitingCalls:
 
     def _removed(self, call: WaitingCall) -> None:
         self.count -= 1
-        self.number[call.is_dag, call.name, call.kind] -= 1
-        if not self.number[call.is_dag, call.name, call.kind]:
-            del self.number[call.is_dag, call.name, call.kind]
+        key = call.is_dag, call.name, call.kind
+        if left := self.number.pop(key) - 1:
+            self.number[key] = left
         self.bytes -= len(call.body)
         self._by_id.pop(first_id(call.to[0]), None)
 

@@ -22,6 +22,7 @@ from ray_sched.core.executor_events import Fail
 from ray_sched.core.programs import first_id
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.executor.dependencies import Dependencies
+from ray_sched.executor.held_results import HeldResults
 from ray_sched.executor.history import History
 from ray_sched.executor.outbox import Outbox
 from ray_sched.executor.prints import Prints
@@ -33,7 +34,7 @@ from ray_sched.record_file import PendingRecords
 from ray_sched.shared_files import remove
 from ray_sched.values import dumps, failure
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import STORED
+from ray_sched.wire.codec import RESULTS_ID, STORED
 from ray_sched.wire.ports import MAX_VALUE_BYTES
 
 logger = logging.getLogger(__name__)
@@ -75,10 +76,12 @@ class Answers:
         result_ttl_s: int = 0,
         keeps_results: bool = True,
         prints: Prints | None = None,
+        held: HeldResults | None = None,
     ) -> None:
         self._result_ttl_s = result_ttl_s
         self._keeps_results = keeps_results
         self._prints = prints
+        self._held = held
         self._history = history
         self.lost = 0
         """Results that could be neither sent nor stored."""
@@ -111,6 +114,33 @@ class Answers:
         except KvsError as error:  # for example, the key is too long
             self._lose(to, error)
             self._journal.remove(entry)
+
+    def hold(self, to: Destination, value: bytes, entry: int) -> bool:
+        """Send a result with the next `send_held`. Returns False if it has to be sent by itself."""
+        has_prints = self._prints is not None and to.call_id in self._prints.open
+        return (
+            self._held is not None
+            and not has_prints
+            and not to.is_stored
+            and self._held.add(to, value, entry)
+        )
+
+    def send_held(self) -> None:
+        if self._held is None or not self._held.by_caller:
+            return
+        for caller, held in self._held.by_caller.items():
+            results = cb.Results(
+                ids=[to.call_id for to, _, _ in held], values=[value for _, value, _ in held]
+            )
+            try:
+                self._outbox.send(caller, RESULTS_ID.encode(), results.SerializeToString())
+            except (BadMessageError, NoResourcesError):
+                for to, value, entry in held:
+                    self.result(to, value, Dependencies(), entry)
+            else:
+                for _, _, entry in held:
+                    self._journal.remove(entry)
+        self._held.clear()
 
     def _deliver(
         self,

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import time
 from collections.abc import Callable, Sequence
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from ray_sched.client.remote_errors import parts_of
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")
+UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))
+"""What generators and async functions return."""
 MAX_SHOWN: Final = 40
 """Characters of a text that the page shows."""
 _NUMBERS: Final = (float, bool, type(None))
@@ -63,16 +68,48 @@ def call(
     BadArgumentsError.
     """
     try:
-        if is_checked:
-            _check_arguments(function, library, arguments, keywords)
         if not keywords:
             result = function(library, *arguments)
         else:
             positional, named = _split(arguments, keywords)
             result = function(library, *positional, **named)
+    except TypeError as error:
+        return Failed((is_checked and _bad_arguments(function, library, arguments, keywords)) or error)
     except BaseException as error:
         return Failed(error)
     return WholeTuple(result) if type(result) is tuple and is_plain(function) else result
+
+
+def call_several(
+    function: Callable[..., Any], library: Any, items: Sequence[tuple[Any, ...]], budget_s: float
+) -> tuple[list[Any], dict[int, tuple[str, bytes, str]], float | None]:
+    """Call a function for items of `Client.map`, until a time is over.
+
+    Return the results, the errors in parts by their positions, and the time that the calls took. The time
+    is None for an async function: its calls run side by side only if each has a message of its own.
+    """
+    results: list[Any] = []
+    errors: dict[int, tuple[str, bytes, str]] = {}
+    if getattr(function, "is_async", False):
+        return results, errors, None
+    if not is_plain(function):
+        items = [
+            tuple(part for each in item for part in (each if type(each) is tuple else (each,)))
+            for item in items
+        ]
+    began, run_s, kind = time.monotonic(), 0.0, None
+    for item in items:
+        try:
+            result = function(library, *item)
+            kind = type(result)
+            results.append(library.completed(result) if kind in UNFINISHED else result)
+        except BaseException as error:
+            errors[len(results)] = parts_of(error)
+            results.append(None)
+        run_s = time.monotonic() - began
+        if run_s >= budget_s:
+            break
+    return results, errors, None if kind in (CoroutineType, AsyncGeneratorType) else run_s
 
 
 def call_batch(function: Callable[..., Any], library: object, requests: list[list[Any]]) -> list[Any]:
@@ -89,19 +126,20 @@ def call_batch(function: Callable[..., Any], library: object, requests: list[lis
     return given
 
 
-def _check_arguments(
+def _bad_arguments(
     function: Callable[..., Any], library: object, arguments: list[Any], keywords: Sequence[str]
-) -> None:
+) -> BadArgumentsError | None:
     plain = getattr(function, "function", None) if is_plain(function) else None
     try:
         signature = inspect.signature(plain or function)
     except ValueError:  # some built-in functions have none
-        return
+        return None
     positional, named = _split(arguments, keywords)
     try:
         signature.bind(*(() if plain else (library,)), *positional, **named)
     except TypeError as error:
-        raise BadArgumentsError(str(error)) from None
+        return BadArgumentsError(str(error))
+    return None
 
 
 def _split(arguments: list[Any], keywords: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
@@ -128,6 +166,8 @@ def pickled(convert: Callable[[Any], T], result: Any) -> T:
 
 def in_short(arguments: Sequence[Any], keywords: Sequence[str]) -> str:
     """Return the first arguments for the page. This runs no code of the user: that could take long."""
+    if len(arguments) == 1 and not keywords:
+        return _short(arguments[0], 1)
     shown = [_short(argument, 1) for argument in arguments[:8]]
     if keywords:
         names = [""] * (len(arguments) - len(keywords)) + [f"{name[:MAX_SHOWN]}=" for name in keywords]

@@ -28,8 +28,6 @@ from ray_sched.client.captured import is_imported
 from ray_sched.shared_files import LARGE_BYTES
 
 MAX_BYTES: Final = 1 << 16
-MAX_BATCH_BYTES: Final = 1 << 12
-"""The same for functions of `Client.map`, which sends very short calls together."""
 _CACHED: Final = type(functools.cache(len))
 _NOT_CHANGED: Final = frozenset(
     (int, float, complex, str, bytes, bool, type(None), type(...), tuple, frozenset)
@@ -38,12 +36,12 @@ _NOT_CHANGED: Final = frozenset(
 _ASSIGN: Final = ("STORE_DEREF", "DELETE_DEREF")
 
 
-def fresh(function: Callable[..., Any], max_bytes: int = MAX_BYTES) -> Callable[..., Any]:
+def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function whose calls do not see what earlier ones have changed in the objects that it carries.
 
     This is the same function if it carries nothing that can be changed, or too much for copies.
     """
-    body, buffers = _Limited(max_bytes), list[memoryview]()
+    body, buffers = _Limited(MAX_BYTES), list[memoryview]()
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
         """Return whether the buffer stays in the pickle."""

@@ -18,9 +18,10 @@ from ray_sched.client import nesting
 from ray_sched.client.function_code import UNAVAILABLE
 from ray_sched.client.future import payload_of
 from ray_sched.client.remote_errors import describe
+from ray_sched.core.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.calling import is_plain
-from ray_sched.executor.fresh_functions import MAX_BATCH_BYTES, MAX_BYTES, fresh
+from ray_sched.executor.fresh_functions import fresh
 from ray_sched.executor.programs import Program, Programs
 from ray_sched.kvs.client import KvsClient
 from ray_sched.values import from_value, loads_pickle
@@ -52,6 +53,7 @@ class _Loaded:
     """As for `Programs.enter`. Other functions of the program may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
+    is_usual: bool = False
 
 
 class Functions:
@@ -91,14 +93,19 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.body != body
 
-    def get(self, name: str, code: int = 0) -> Callable[..., Any]:
+    def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
         """Return the function, and give the process to its program.
 
-        Loads it if it is missing, or older than the registration `code`. Raises as `pin` does.
+        Loads it if it is missing, or older than the registration `code`: from `body` if the call has that.
+        Raises as `pin` does.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or loaded.call is None or loaded.code < code:
-            loaded = self._renewed(name, loaded, code)
+            loaded = (
+                self._load(name, False, body)
+                if body and is_private(name)
+                else self._renewed(name, loaded, code)
+            )
             if name in self._pinned:
                 self._pinned[name] = loaded
             else:
@@ -110,6 +117,11 @@ class Functions:
             self._programs.enter(loaded.program, loaded.variables)
         assert loaded.call is not None
         return loaded.call
+
+    def is_usual(self, name: str, code: int) -> bool:
+        """Return whether a function is loaded and plain, and neither async nor a generator."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded is not None and loaded.is_usual and loaded.code >= code
 
     def _remove_oldest(self) -> None:
         size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
@@ -157,11 +169,12 @@ class Functions:
         elif name in self._others:
             del self._others[name]
 
-    def _load(self, name: str, is_busy: bool) -> _Loaded:
-        lattice = self._kvs.get(PREFIX + name)
-        if lattice is None:
-            raise FunctionNotFoundError(f"no function {name!r} is registered")
-        body = payload_of(lattice)
+    def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
+        if not body:
+            lattice = self._kvs.get(PREFIX + name)
+            if lattice is None:
+                raise FunctionNotFoundError(f"no function {name!r} is registered")
+            body = payload_of(lattice)
         try:
             # A pickle starts with 0x80, and a serialized `Value` never does.
             value = cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
@@ -178,7 +191,16 @@ class Functions:
             call = self._made(value, program, library)
             if program is not None:  # the program's objects are compared without reading their bytes
                 variables = {name: program.variables[name] for name in variables.keys() & program.variables}
-            return _Loaded(body, call, program, 0, library, variables, value.data_bytes)
+            return _Loaded(
+                body,
+                call,
+                program,
+                0,
+                library,
+                variables,
+                value.data_bytes,
+                is_plain(call) and not hasattr(call, "is_async"),
+            )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
         except BaseException as error:
@@ -200,12 +222,9 @@ class Functions:
         names = made.__code__.co_freevars if is_plain(made) and isinstance(made, FunctionType) else ()
         if "function" not in names:
             return fresh(made)
-        # The client has put its function into another one: `plain`, or `several` for a whole batch of calls.
-        is_single = hasattr(made, "function")
+        # The client has put its function into another one: see `plain`.
         cell = (made.__closure__ or ())[names.index("function")]
-        cell.cell_contents = fresh(cell.cell_contents, MAX_BYTES if is_single else MAX_BATCH_BYTES)
-        if is_single:
-            made.function = cell.cell_contents
+        made.function = cell.cell_contents = fresh(cell.cell_contents)
         function: Callable[..., Any] = made
         return function
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 from ray_sched.client import nesting
 from ray_sched.core.executor_events import CallRequest
 from ray_sched.core.programs import CancelledCalls
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.registry import is_private
 from ray_sched.errors import NoResourcesError
 from ray_sched.executor.calling import StoppedError, pickled
 from ray_sched.executor.outbox import Outbox
@@ -94,7 +94,7 @@ class Generators:
         if request.call.as_json:
             value = to_json_value(item)
         else:
-            value = pickled(lambda each: to_value(each, by_name=GENERATED_MARK in request.function), item)
+            value = pickled(lambda each: to_value(each, by_name=is_private(request.function)), item)
         message = cb.Progress(source=self._place, number=request.items, item=value.SerializeToString())
         stream.unsent = PROGRESS + message.SerializeToString()
         stream.reported_at = time.monotonic()

@@ -7,7 +7,6 @@ import time
 from ray_sched.core.destination import Destination
 from ray_sched.core.executor_events import (
     AnswerPin,
-    CallArrived,
     Event,
     Fail,
     Request,
@@ -27,8 +26,6 @@ class History(Ring):
             case TriggerArrived(trigger):
                 target = trigger.target_function
                 self.note(now, (trigger.id, target), "{} is triggered by {}", target, trigger.source)
-            case CallArrived(call):
-                self.note(now, (call.id, call.response_key, call.name), "call of {} came", call.name)
             case ScheduleArrived(schedule):
                 names = names_of(schedule)
                 if schedule.whole:

@@ -94,6 +94,7 @@ class IoThread:
                     parts.reports.period(now, self._done_calls.age_s(parts.journal.progress(), now))
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()
+                    parts.cache.remove_constants()
                     remove_spare()
                 if now >= next_reload:
                     next_reload = now + constants.reload_period_s
@@ -110,7 +111,7 @@ class IoThread:
         """Calls were sent here because the one before them should have been short. Return them if it
         was not."""
         parts, running = self._parts, self._run_thread.running
-        if not parts.queue.queued and not parts.arrivals.events:
+        if not parts.queue.queued and not parts.arrivals.events and not parts.held.by_caller:
             return
         is_long = any(now - function.began >= BUSY_S for function in running.all.copy())
         if (is_long or parts.load.async_depth) and parts.lock.acquire(blocking=False):

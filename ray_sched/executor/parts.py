@@ -29,7 +29,7 @@ from ray_sched.core.executor_load import ExecutorLoad
 from ray_sched.core.executor_queue import ExecutorQueue, Key
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.errors import FunctionNotFoundError
-from ray_sched.executor import memory_guard
+from ray_sched.executor import held_results, memory_guard
 from ray_sched.executor.answers import Answers
 from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.functions import PREFIX, Functions
@@ -165,6 +165,7 @@ class Parts:
             )
             # Only now: the process that has the ports owns the journal.
             self.journal = PendingRecords(journal_path, Destination)
+            self.held = held_results.HeldResults(journal_path.with_suffix(held_results.SUFFIX))
         except BaseException:
             self.kvs.close()
             self._authenticator.close()
@@ -191,6 +192,7 @@ class Parts:
             config.kvs.result_ttl_s,
             keeps_results=config.kvs.host == "embedded",  # an Anna would keep them for ever
             prints=self.prints,
+            held=self.held,
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self.cache = ValueCache(
@@ -207,7 +209,7 @@ class Parts:
             self.receiver.take_messages,
         )
         self._home = nesting.home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.library.read
+            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.cache.piece
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = Programs(folder, self._stored_program) if owns_process else None
@@ -254,6 +256,7 @@ class Parts:
         self.library.completed = self.runner.completed
 
     def _on_async_change(self) -> None:
+        self.answers.send_held()
         self.reports.status()
         if self.queue.queued:
             self.receiver.wake()
@@ -277,6 +280,7 @@ class Parts:
         """Close what the next process of this executor needs. May be called again."""
         self.async_calls.close()
         self.journal.close()
+        self.held.close()
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)
         self.cache.clear()

@@ -19,7 +19,7 @@ from typing import Any, Final, TextIO
 from ray_sched.client import nesting
 from ray_sched.core.executor_events import Request
 from ray_sched.core.programs import first_id
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.registry import GENERATED_MARK, is_private
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.outbox import Outbox
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -65,7 +65,7 @@ class _Output:
         self._left_out += len(lines) - len(taken)
         new += [*map(_shown, taken), *(self._gap() if is_last else ())]
         name = self.request.function.partition(GENERATED_MARK)[0]
-        if GENERATED_MARK in self.request.function:
+        if is_private(self.request.function):
             name = name.rpartition(".")[2]
         new = [f"[{name}] {line}" for line in new]
         self.lines += new

@@ -359,7 +359,15 @@ class Receiver:
 
     def _on_call(self, message: bytes) -> None:
         call = parse(cb.FunctionCall, message)
-        self._check(message, call.id, call.response_key, call.name)
+        if call.name or not call.calls:
+            self._take_call(call, message)
+        else:
+            for each in call.calls:
+                self._take_call(parse(cb.FunctionCall, each), each)
+
+    def _take_call(self, call: cb.FunctionCall, message: bytes) -> None:
+        if len(message) > self._max_name_bytes:
+            self._check(message, call.id, call.response_key, call.name)
         answer_to = Destination.of_call(call)
         entry = 0 if call.cancel else self._begin(answer_to, bool(answer_to.reply_to))
         self._emit(CallArrived(call, entry, answer_to))

@@ -176,6 +176,7 @@ class Reports:
                 process=self._process,
                 reconnections=self.reconnections,
                 has_load=True,
+                takes_batch=True,
                 busy=self.last_utilization,
             ).SerializeToString()
         load = internal.ThreadStatus(done_s=done_s)

@@ -17,8 +17,10 @@ from typing import Final
 
 from ray_sched.client import nesting
 from ray_sched.client.remote_errors import kind_of
+from ray_sched.core.destination import Destination
 from ray_sched.core.executor_events import (
     AnswerPin,
+    CallArrived,
     CallRequest,
     Drop,
     Effect,
@@ -41,8 +43,10 @@ from ray_sched.core.run_log import RETURNED
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor import saved_runs
 from ray_sched.executor.answers import ENDED, NOT_STARTED
+from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.parts import FunctionsChanged, Parts
 from ray_sched.executor.running import RunningFunction, RunningFunctions
+from ray_sched.executor.short_calls import ShortCalls
 from ray_sched.observe.logs import fields
 from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -81,6 +85,7 @@ class RunThread:
         """The pin whose function is being loaded."""
         self._parts = parts
         self._on_departed = on_departed
+        self._short_calls = ShortCalls(parts, self.running, self.counts)
         # These are used for each call.
         self._events = parts.arrivals.events
         self._load = parts.load
@@ -108,6 +113,7 @@ class RunThread:
                 self._work_while(lambda: True)
         finally:
             if not self.is_abandoned:
+                parts.answers.send_held()
                 for entry, destination in parts.journal.all().items():
                     parts.answers.executor_died(destination, entry)
                 parts.answers.finish_writes(parts.config.kvs.timeout_s)
@@ -126,7 +132,15 @@ class RunThread:
                 "the previous process of this executor was killed: %s", self._parts.why_previous_ended
             )
             died = self._parts.why_previous_ended, cb.RemoteError.OUT_OF_MEMORY
+        done = self._parts.held.previous
+        for id, (caller, value) in done.items():
+            self._parts.answers.result(
+                Destination(id, "", id, False, "", False, caller), value, Dependencies(), 0
+            )
         for entry, destination in self._parts.previous_calls.items():
+            if destination.call_id in done:
+                self._parts.journal.remove(entry)
+                continue
             self.counts["recovered"] += 1
             reason, cause = (NOT_STARTED, cb.RemoteError.NOT_STARTED) if entry in not_begun else died
             self._parts.answers.executor_died(destination, entry, reason, cause)
@@ -141,6 +155,7 @@ class RunThread:
         """Receive messages and run functions. The caller holds the lock."""
         while condition() and not self._parts.stopping.is_set():
             try:
+                self._parts.answers.send_held()
                 if not self._events:
                     due_at = self._load.due_at
                     self._receive(self._next_tick if due_at is None else min(due_at, self._next_tick))
@@ -207,7 +222,11 @@ class RunThread:
             self._load.due_at = time.monotonic()
         for _ in range(MAX_QUEUED):
             event = self._events.popleft()
-            if isinstance(event, FunctionsChanged):
+            if type(event) is CallArrived and (to := event.answer_to) is not None:  # by far the most
+                name = event.call.name
+                self._history.note(time.monotonic(), (to.call_id, to.key, name), "call of {} came", name)
+                self._queue.add_call(CallRequest(event.call, event.entry, to))
+            elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
             else:
                 self._history.arrived(event)
@@ -226,6 +245,7 @@ class RunThread:
         stay open, so that the next process answers if this answer gets lost.
         """
         self.handle_events()
+        self._parts.answers.send_held()
         answer = failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
         for request in self._queue.take_not_started(is_ending=is_ending):
             self._history.request(request, "{} goes back to its caller")
@@ -288,10 +308,31 @@ class RunThread:
     def _next_work(self) -> Work | None:
         if self._has_left or self._parts.stopping.is_set() or self.running.is_busy:
             return None
+        if self._queue.queued and not self._took_long and not self.running.all:
+            self._run_short_calls()
+            if self.running.is_busy:  # another thread has taken over while one of them waited
+                return None
         work = self._queue.next_work(self.running.least_depth)
         return None if isinstance(work, Leave) and (self.running.all or self._parts.async_calls.all) else work
 
+    def _run_short_calls(self) -> None:
+        self._reports.utilization.begin(time.monotonic())
+        has_run = False
+        while self._short_calls.run_next() and not self._parts.stopping.is_set():
+            has_run = True
+            self._report_if_due()
+        self.last_work = time.monotonic()
+        if not self.running.all:
+            self._reports.utilization.end(self.last_work)
+            if has_run:
+                self._receiver.take_messages()
+                self._parts.inbox.clear()
+
     def _do(self, work: Work) -> None:
+        if self._parts.held.by_caller and not (
+            type(work) is Run and self._load.usual_s(work.function) < LONG_S and not self._took_long
+        ):
+            self._parts.answers.send_held()
         if not self.running.all:
             self._reports.utilization.begin(time.monotonic())
         try:

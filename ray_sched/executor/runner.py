@@ -7,6 +7,7 @@ Rules:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
 import time
@@ -16,7 +17,7 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
-from ray_sched import shared_files
+from ray_sched import file_transfers, shared_files
 from ray_sched.client import spans
 from ray_sched.client.remote_errors import kind_of, parts_of, place_of
 from ray_sched.client.shared_values import gone
@@ -34,12 +35,13 @@ from ray_sched.core.executor_events import (
 )
 from ray_sched.core.executor_load import ExecutorLoad
 from ray_sched.core.programs import CancelledCalls
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.registry import SEVERAL, is_private
 from ray_sched.core.run_log import CANCELLED, RETURNED, RunLog
-from ray_sched.errors import BadMessageError, ExecutionError, FunctionNotFoundError
+from ray_sched.errors import BadMessageError, ExecutionError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.answers import LONG_CALL_S, MAX_KEPT_BYTES, NOT_FOUND, Answers
 from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.calling import (
+    UNFINISHED,
     BadArgumentsError,
     Failed,
     StoppedError,
@@ -47,6 +49,7 @@ from ray_sched.executor.calling import (
     arguments_for_next,
     call,
     call_batch,
+    call_several,
     in_short,
     is_plain,
     pickled,
@@ -77,12 +80,11 @@ from ray_sched.values import (
     to_value,
 )
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import SHARED
+from ray_sched.wire.codec import PROGRESS
 from ray_sched.wire.ports import CONTINUATION, Layout, tcp
 
 logger = logging.getLogger(__name__)
-_UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))
-"""What generators and async functions return."""
+_HAS_FILES: Final = PROGRESS + cb.Progress(has_files=True).SerializeToString()
 _STARTED: Final = object()
 """Stands for the result of a call that goes on in the event loop."""
 
@@ -225,7 +227,7 @@ class Runner:
         function, error = request.function, failed[0]
         self.runs.add(request.id, function, dag, time.time(), run_s, failed, request.shown)
         if not error:
-            self._load.ended.append((function, 1, 0))
+            self._load.ended.append((function, int(not function.endswith(SEVERAL)), 0))
         elif error != RETURNED and not error.startswith(CANCELLED):
             self._load.ended.append((function, 0, 1))
         if self._prints.open and (error or not request.following):
@@ -238,8 +240,11 @@ class Runner:
         first = run.requests[0]
         try:
             try:
-                function = self._functions.get(run.function, first.code)
-                library = self._functions.library_of(run.function)
+                name = run.function.removesuffix(SEVERAL)
+                function = self._functions.get(
+                    name, first.code, first.call.function if isinstance(first, CallRequest) else b""
+                )
+                library = self._functions.library_of(name)
             except FunctionNotFoundError as error:
                 raise _NotRegisteredError(str(error)) from error
             is_async = isinstance(first, CallRequest) and getattr(function, "is_async", False)
@@ -265,29 +270,41 @@ class Runner:
                 return [item if isinstance(item, Failed) else next(results) for item in prepared]
             message = first.call if isinstance(first, CallRequest) else first.schedule
             keywords = first.call.arguments.keywords if isinstance(first, CallRequest) else ()
+            if name != run.function:
+                function = partial(self._call_several, first, function)
             if self._shows_arguments:
                 first.shown = in_short(good[0], keywords)
             traceparent = "" if is_async else message.traceparent
             with spans.of_run(run.function, traceparent, _is_first(first)) as on_error:
                 result = call(function, library, good[0], keywords, is_checked=message.as_json)
-                if type(result) in _UNFINISHED:
-                    result = self._continued(first, result)
+                if type(result) in UNFINISHED:
+                    result = self.continued(first, result)
                 if on_error and isinstance(result, Failed):
                     on_error(result.error)
-        if type(result) is CoroutineType and isinstance(first, CallRequest):
-            self._async_calls.start(
-                first, result, partial(self._finish_async, first, dependencies[0], time.monotonic())
-            )
-            return [_STARTED]
-        return [result]
+        return [_STARTED if self.goes_on(first, dependencies[0], result) else result]
+
+    def goes_on(self, request: Request, dependencies: Dependencies, result: Any) -> bool:
+        """Return whether the result is a coroutine, which runs in the event loop from now on."""
+        if type(result) is not CoroutineType or not isinstance(request, CallRequest):
+            return False
+        self._async_calls.start(
+            request, result, partial(self.finish, request, dependencies, time.monotonic())
+        )
+        return True
+
+    def _call_several(self, request: Request, function: Callable[..., Any], *arguments: Any) -> Any:
+        results, errors, run_s = call_several(function, *arguments)
+        request.shown = f"{len(results)} items of a map"
+        self._load.ended.append((request.function, len(results) - len(errors), len(errors)))
+        return results, errors, run_s
 
     def completed(self, result: Any) -> Any:
         """Return the items of a generator, the result of a coroutine, and other results as they are."""
-        if type(result) not in _UNFINISHED:
+        if type(result) not in UNFINISHED:
             return result
         return list(result) if type(result) is GeneratorType else self._async_calls.wait_for(_awaited(result))
 
-    def _continued(self, request: Request, unfinished: Any) -> Any:
+    def continued(self, request: Request, unfinished: Any) -> Any:
         """Return the result of a generator or an async function, a `Failed`, or a coroutine for the loop."""
         try:
             if isinstance(request, CallRequest) and type(unfinished) is not GeneratorType:
@@ -312,11 +329,10 @@ class Runner:
                     on_error(error)
                 return Failed(error)
 
-    def _finish_async(
-        self, request: CallRequest, dependencies: Dependencies, began: float, result: Any
-    ) -> None:
+    def finish(self, request: Request, dependencies: Dependencies, began: float, result: Any) -> None:
+        """Send the result, or the `Failed`, of a function that did not end within `run`."""
         run_s = time.monotonic() - began
-        request.is_long = run_s >= LONG_CALL_S
+        request.is_long |= run_s >= LONG_CALL_S
         self._finish(request, result, dependencies)
         self._log_run(request, run_s)
 
@@ -328,17 +344,36 @@ class Runner:
             if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
                 raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
             with self._unlocked:
-                for value in request.arguments:
-                    argument = _argument(value)
+                values = request.arguments
+                for value in values:
+                    argument = self._argument(value, request)
                     if type(argument) is tuple and spreads and not value.whole:
                         arguments += argument
                     else:
                         arguments.append(argument)
+            if any([value.shared for value in values]) and request.origin:
+                with contextlib.suppress(RaySchedError):
+                    self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)
             if isinstance(request, DagRequest):
                 arguments += request.given
         except BaseException as error:
             return Failed(error)
         return arguments
+
+    def _argument(self, value: cb.Value, request: Request) -> Any:
+        try:
+            return from_value(value)
+        except FileNotFoundError:
+            if not value.shared:
+                raise
+        try:
+            place = request.origin, value.shared
+            content = self._cache.constant(
+                file_transfers.hash_of(*place), partial(file_transfers.get, *place)
+            )
+        except (OSError, ValueError) as error:
+            raise _NotSharedError from error
+        return content.load()
 
     def _resolve(
         self, prepared: list[list[Any] | Failed], run: Run, dependencies: list[Dependencies]
@@ -411,11 +446,7 @@ class Runner:
             if isinstance(request, DagRequest):
                 return self._finish_dag_function(request, result, dependencies)
             to = request.answer_to
-            value = (
-                self._as_json(result)
-                if request.call.as_json
-                else self._serialized(result, request.function, to)
-            )
+            value = self._as_json(result) if request.call.as_json else self._serialized(result, request, to)
             done_at = time.monotonic()
             self._answer(request, value, result, dependencies, as_json=request.call.as_json)
             self._history.request(request, "{} is done", at=done_at)
@@ -463,21 +494,23 @@ class Runner:
     ) -> None:
         if request.is_long and not (isinstance(request, CallRequest) and request.is_streamed):
             self._keep(request, value, result)
-        to, as_set = request.answer_to, None
+        to, as_set, value = request.answer_to, None, _with_items(request, value)
+        if (
+            isinstance(request, CallRequest)
+            and request.call.takes_batch
+            and self._answers.hold(to, value, request.entry)
+        ):
+            return
         if isinstance(result, set) and not to.reply_to and not as_json:  # original clients expect this
             with self._unlocked:
                 as_set = set_lattice(result)
-        self._answers.result(
-            to, _with_items(request, value), dependencies, request.entry, request.is_temporary, as_set
-        )
+        self._answers.result(to, value, dependencies, request.entry, request.is_temporary, as_set)
 
     def _keep(self, request: Request, value: bytes, result: Any) -> None:
         """Keep a result whose serialized form is sent to the caller. Other programs may read it, which have
         neither the caller's modules nor its shared memory."""
-        is_shared = value.startswith(SHARED)
-        size = shared_files.size(cb.Value.FromString(value).shared) if is_shared else len(value)
-        if size <= MAX_KEPT_BYTES:
-            self._answers.keep(request.answer_to, self._serialized(result, request.function))
+        if max(request.shared_bytes, len(value)) <= MAX_KEPT_BYTES:
+            self._answers.keep(request.answer_to, self._serialized(result, request))
 
     def _fail(self, request: Request, error: bytes) -> None:
         self.errors += 1
@@ -491,24 +524,21 @@ class Runner:
         with self._unlocked:
             return to_json_value(unwrapped(result)).SerializeToString()
 
-    def _serialized(self, result: Any, function: str, to: Destination | None = None) -> bytes:
-        """Serialize a function's result. A large one goes through shared memory if its caller is on this
-        machine."""
-        by_name = GENERATED_MARK in function and to is not None and not to.is_stored
-        is_shared = (
-            to is not None
-            and bool(to.reply_to)
-            and not to.is_stored
-            and may_be_large(result)
-            and self._outbox.is_local(to.reply_to)
-        )
+    def _serialized(self, result: Any, request: Request, to: Destination | None = None) -> bytes:
+        """Serialize a function's result. A large one goes to the shared memory of its caller's machine."""
+        caller = to.reply_to if to is not None and not to.is_stored else ""
+        by_name = is_private(request.function) and to is not None and not to.is_stored
+        is_large = bool(caller) and may_be_large(result)
+        is_near = is_large and self._outbox.is_local(caller)
         with self._unlocked:
-            if not is_shared:
-                return pickled(partial(dumps, by_name=by_name), unwrapped(result))
-            value = pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))
-        if value.shared:
-            self._answers.note_file(value.shared)
-        return value.SerializeToString(deterministic=True)
+            if is_near or (is_large and request.origin):
+                value = pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))
+                if value.shared:
+                    request.shared_bytes = shared_files.size(value.shared)
+                    self._answers.note_file(value.shared)
+                if is_near or not value.shared or _move_to(request.origin, value):
+                    return value.SerializeToString(deterministic=True)
+            return pickled(partial(dumps, by_name=by_name), unwrapped(result))
 
     def _finish_dag_function(self, request: DagRequest, result: Any, dependencies: Dependencies) -> bool:
         schedule, sinks = request.schedule, request.sinks
@@ -521,7 +551,7 @@ class Runner:
         if is_last and schedule.as_json:
             value = self._as_json(result)
         elif not sinks:
-            value = self._serialized(result, request.function, request.answer_to if is_last else None)
+            value = self._serialized(result, request, request.answer_to if is_last else None)
         if sinks:
             done_at = time.monotonic()
             self._trigger(request, result, dependencies)
@@ -560,7 +590,7 @@ class Runner:
         """Send the result to the next functions."""
         trigger = cb.DagTrigger(id=request.id, source=request.function)
         with self._unlocked:
-            convert = partial(to_value, by_name=GENERATED_MARK in request.function)
+            convert = partial(to_value, by_name=is_private(request.function))
             trigger.arguments.values.extend([pickled(convert, each) for each in arguments_for_next(result)])
         if isinstance(result, WholeTuple):
             trigger.arguments.values[0].whole = True
@@ -577,13 +607,16 @@ class Runner:
                 self._outbox.send(address, trigger.SerializeToString())
 
 
-def _argument(value: cb.Value) -> Any:
+def _move_to(origin: str, value: cb.Value) -> bool:
+    """Move a value's file to its caller's machine. Returns False if that fails."""
+    name = value.shared
     try:
-        return from_value(value)
-    except FileNotFoundError as error:
-        if value.shared:
-            raise _NotSharedError from error
-        raise
+        value.shared = file_transfers.put(origin, name)
+    except (OSError, ValueError):
+        return False
+    finally:
+        shared_files.remove(name)
+    return True
 
 
 async def _awaited(unfinished: Any) -> Any:

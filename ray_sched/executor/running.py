@@ -90,7 +90,8 @@ class RunningFunctions:
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         self.all.remove(function)
-        self._changed.notify_all()
+        if self.all:
+            self._changed.notify_all()
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.depth)
 

@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import fcntl
 import os
 import shutil
 import time
+import zlib
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from ray_sched import shared_files
+from ray_sched.errors import FunctionNotFoundError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
@@ -31,6 +34,8 @@ MAX_KEYS: Final = 10_000
 """Keys whose change counters each process remembers."""
 MAX_PREPARED: Final = 8
 """Files that are mapped before a call needs them."""
+CONSTANTS: Final = "ray_sched/constants/"
+CONSTANT_S: Final = 10.0
 MAX_NAME_LENGTH: Final = 250
 """Values of keys that need a longer file name are not cached."""
 
@@ -76,6 +81,7 @@ class ValueCache:
         """Small values are kept in the process, not in files."""
         self._max_bytes = max_bytes
         self._max_age_s = max_age_s
+        self._has_constants = False
         self._folder = address_path("cache", ip) if max_bytes and shared_files.folder() else ""
 
     def get_many(self, keys: Mapping[str, bool]) -> dict[str, Lattice | CachedValue | None]:
@@ -138,6 +144,49 @@ class ValueCache:
         path = self._path(key)
         if path and self._has_folder() and shared_files.write_to(path, obj, lattice.timestamp):
             self._make_room()
+
+    def constant(self, name: str, write: Callable[[int], None]) -> shared_files.Content:
+        """Return a file whose name has the hash of its content. If it is missing, one executor of this
+        machine calls `write` with a descriptor. Raises OSError if there is no room."""
+        path = self._path(CONSTANTS + name)
+        if not path or not self._has_folder():
+            raise FileNotFoundError(name)
+        with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not os.path.exists(path):
+                with shared_files.new_file(path, may_reuse=False) as (file, _):
+                    write(file)
+            os.utime(path)
+            content = shared_files.Content(path)
+        self._make_room()
+        self._has_constants = True
+        return content
+
+    def remove_constants(self) -> None:
+        """Remove those that were not used for a while. Executors call this periodically."""
+        if self._has_constants:
+            paths = [self._path(key) for key in self.keys() if key.startswith(CONSTANTS)]
+            self._has_constants = bool(paths)
+            for path in paths:
+                with contextlib.suppress(FileNotFoundError):
+                    if time.time() - os.stat(path).st_mtime > CONSTANT_S:
+                        os.unlink(path)
+
+    def piece(self, key: str) -> bytes | memoryview:
+        """Return a large variable of functions. Raises FunctionNotFoundError."""
+
+        def read() -> bytes:
+            content = self._kvs.get_bytes(key)
+            if content is None:
+                raise FunctionNotFoundError("a large variable of the function has expired")
+            return content
+
+        try:
+            return self.constant(
+                key, lambda file: shared_files.write_parts(file, [memoryview(read())])
+            ).parts[0]
+        except OSError:
+            return read()
 
     def keys(self) -> list[str]:
         """Return the keys whose values are in files."""

@@ -20,6 +20,7 @@ from ray_sched.core.dispatch import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.request_ports import Drop
+from ray_sched.wire.codec import in_batches
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import Layout, tcp
 from ray_sched.wire.sockets import PushSockets, make_room
@@ -82,6 +83,8 @@ class ExecutorSender:
         self.held = 0
         """Number of held messages. Any thread may read it."""
         self._retry_at = 0.0
+        self.take_batches: set[Address] = set()
+        """The executors whose calls may share messages."""
         self._unpins: dict[Address, tuple[float, list[bytes]]] = {}
         """Unpins that wait for a connection, and until when."""
 
@@ -129,7 +132,8 @@ class ExecutorSender:
                 if address in held and kind in HELD:
                     self._hold(address, kind, messages, now)
                     continue
-                left = self._send(address, kind, base, messages)
+                is_batch = kind == CALL and len(messages) > 1 and address in self.take_batches
+                left = self._send(address, kind, base, in_batches(messages) if is_batch else messages)
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
                     self._hold(address, kind, left, now)
@@ -207,6 +211,7 @@ class ExecutorSender:
         An executor that says goodbye still runs calls, so it gets what can be sent within `linger_ms`.
         """
         self._unpins.pop(address, None)
+        self.take_batches.discard(address)
         self._connected.drop(self._place(address, self._layout.unpin))
         held = self._held.pop(address, {})
         for kind in EXECUTOR_PORTS:

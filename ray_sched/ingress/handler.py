@@ -30,7 +30,7 @@ from ray_sched.core.run_log import CANCELLED
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.waiting_calls import WaitingCall
-from ray_sched.errors import CallCancelledError, NoResourcesError, RaySchedError
+from ray_sched.errors import BadMessageError, CallCancelledError, NoResourcesError, RaySchedError
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.calls_once import CallsOnce
@@ -43,11 +43,13 @@ from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.cloudburst_pb2 import RemoteError
-from ray_sched.wire.codec import ACCEPTED, WATCH, Reply, accepted, check_names, parse, refusal
+from ray_sched.wire.codec import ACCEPTED, BATCH_CALLS, WATCH, Reply, accepted, check_names, parse, refusal
 from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
 
+MAX_REASON: Final = 700
+"""The reasons for all calls of a message have to fit into one datagram."""
 MAX_SENT_AT_ONCE: Final = 200
 """Waiting calls that are sent before the loop looks at its ports again."""
 
@@ -62,6 +64,8 @@ class IngressCore(ExecutorUpdates):
         for a reply."""
         self._accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """Accepted requests whose callers get a common reply later, by socket and caller."""
+        self._partly_refused: list[tuple[Peer, Reply]] = []
+        """Replies that are sent with them, and repeated if the caller is busy."""
         self._arrivals = Arrivals()
         self.cancelled: deque[WaitingCall] = deque()
         """Calls that were cancelled in the queue, and whose callers do not know it yet."""
@@ -184,27 +188,51 @@ class IngressCore(ExecutorUpdates):
 
     def on_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         call = parse(cb.FunctionCall, body)
-        if len(body) > self._max_name_bytes:  # else no name in it can be too long
-            check_names(self._max_name_bytes, call.name, call.response_key, call.id)
-        if call.reply_to:
-            check_response_address(call.reply_to)
         if call.cancel:
+            check_names(self._max_name_bytes, call.id)
             return self._cancel(call, now)
         if not self._knows_dags or not self._knows_executors:
             self._defer(ports.FUNCTION_CALL, body, peer, now)
             return None
+        if not call.name and call.calls:
+            return self._on_batch(call.calls, peer, now)
+        reply = self._take_call(call, body, peer[1][0], now)
+        return self._accept_later(peer, reply) if call.reply_to else reply
+
+    def _on_batch(self, calls: Sequence[bytes], peer: Peer, now: float) -> AnyReply | None:
+        """Take calls that came together. Each one is accepted or refused by itself."""
+        if len(calls) > BATCH_CALLS:
+            raise BadMessageError(f"{len(calls)} calls in one message: the limit is {BATCH_CALLS}")
+        response, client = cb.GenericResponse(success=True), peer[1][0]
+        for call, body in [(parse(cb.FunctionCall, body), body) for body in calls]:
+            try:
+                self._take_call(call, body, client, now)
+            except RaySchedError as error:
+                reply = refusal(error)
+                count_refusal(self.counts, reply)
+                response.refused.add(response_id=call.id).MergeFromString(reply.body)
+                response.reasons.append(reply.reason[:MAX_REASON])
+        if not response.refused:
+            return self._accept_later(peer, response.SerializeToString())
+        self._partly_refused.append((peer, Reply(response.SerializeToString())))
+        return None
+
+    def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> AnyReply:
+        if len(body) > self._max_name_bytes:  # else no name in it can be too long
+            check_names(self._max_name_bytes, call.name, call.response_key, call.id)
+        if reply_to := call.reply_to:
+            check_response_address(reply_to)
         if call.once:
             if (reply := self._once.begin(call, now)) is not None:
                 return reply
             body = b""  # the call has changed
         self.counts["calls"] += 1
         try:
-            dispatched = self._dispatcher.call(call, now, peer[1][0], body)
+            dispatched = self._dispatcher.call(call, now, client, body)
         except RaySchedError:
             self._once.forget(call)
             raise
-        reply = self._send(dispatched, now, of_one_shot(call, dispatched[0]))
-        return self._accept_later(peer, reply) if call.reply_to else reply
+        return self._send(dispatched, now, of_one_shot(call, dispatched[0]))
 
     def on_dag_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         call = parse(cb.DagCall, body)
@@ -383,6 +411,7 @@ class IngressCore(ExecutorUpdates):
 
     def reply_to_accepted(self) -> None:
         """Send each caller one reply with the numbers of its accepted requests."""
+        self._partly_refused = [each for each in self._partly_refused if self._reply(*each) is False]
         requests, self._accepted = self._accepted, {}
         for (socket, caller), numbers in requests.items():
             if self._reply((socket, [caller, ACCEPTED, b""], False), Reply(b"".join(numbers))) is False:
@@ -422,7 +451,12 @@ class IngressCore(ExecutorUpdates):
     def _on_unsent(self, kind: str, message: bytes) -> None:
         """The sender dropped a message. Only calls and schedules have a caller who waits."""
         if kind == CALL:
-            to = Destination.of_call(cb.FunctionCall.FromString(message))
+            call = cb.FunctionCall.FromString(message)
+            if not call.name:  # a batch, or a request to cancel
+                for each in call.calls:
+                    self._on_unsent(kind, each)
+                return
+            to = Destination.of_call(call)
         elif kind == SCHEDULE:
             to = Destination.of_error(cb.DagSchedule.FromString(message))
         else:

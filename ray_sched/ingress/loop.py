@@ -311,6 +311,7 @@ class IngressLoop(IngressCore):
         """Return whether something is due soon, even if no messages come."""
         return bool(
             self._accepted
+            or self._partly_refused
             or self._deferred
             or self.cancelled
             or self._dispatcher.waiting.count

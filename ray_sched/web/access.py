@@ -7,7 +7,6 @@ import ipaddress
 from typing import Final
 from urllib.parse import parse_qs
 
-from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ray_sched.web.problems import ProblemError
@@ -25,6 +24,9 @@ _HEADERS: Final = {
 }
 
 
+_ENCODED: Final = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
+
+
 class Access:
     """Middleware that refuses requests without the token, and those that other web pages cause.
 
@@ -39,14 +41,18 @@ class Access:
         self._cookie = f"ray_sched_{port}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers = Headers(scope=scope)
+        headers = {
+            name.decode("latin-1"): value.decode("latin-1") for name, value in reversed(scope["headers"])
+        }
         sets_cookie = False
 
         async def send_safely(message: Message) -> None:
             if message["type"] == "http.response.start":
                 known = {name for name, _ in message["headers"]}
-                added = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
-                message["headers"] = [*message["headers"], *(pair for pair in added if pair[0] not in known)]
+                message["headers"] = [
+                    *message["headers"],
+                    *(pair for pair in _ENCODED if pair[0] not in known),
+                ]
                 if sets_cookie:
                     cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
                     message["headers"].append((b"set-cookie", cookie.encode()))
@@ -61,7 +67,7 @@ class Access:
             return
         await self._app(scope, receive, send_safely)
 
-    def _check_origin(self, headers: Headers) -> None:
+    def _check_origin(self, headers: dict[str, str]) -> None:
         """Refuse requests that another site's page makes, also one whose name now has our address."""
         site = headers.get("sec-fetch-site")
         if site is not None:  # a browser says so itself, also behind a proxy that changes the host
@@ -81,7 +87,7 @@ class Access:
                 "let it send X-Forwarded-Host",
             )
 
-    def _check_token(self, scope: Scope, headers: Headers) -> bool:
+    def _check_token(self, scope: Scope, headers: dict[str, str]) -> bool:
         """Return whether the token came in the URL. Raises ProblemError if there is no right one."""
         scheme, _, given = headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and self._is_token(given.strip()):

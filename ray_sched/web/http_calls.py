@@ -188,6 +188,7 @@ class HttpCalls:
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
+        self._calls.sends_batches = True
         self._started: OrderedDict[str, Future[Any]] = OrderedDict()
 
     @property

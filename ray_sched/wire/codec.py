@@ -32,6 +32,12 @@ WATCH: Final = b"watch:"
 """The result will be at this key."""
 PROGRESS: Final = b"running:"
 """A `Progress` message follows. Only callers that have asked for items or prints get it."""
+RESULTS_ID: Final = "results"
+"""In the place of a call's id: the second part is a `Results` message."""
+BATCH_CALLS: Final = 100
+"""Calls, or results, in one message."""
+BATCH_BYTES: Final = 30_000
+"""A message with so many bytes takes no further call, and a larger call travels alone."""
 MAX_UNREAD_ITEMS: Final = 256
 """A generator pauses while its caller has not read so many items..."""
 MAX_UNREAD_BYTES: Final = 1 << 22
@@ -128,6 +134,21 @@ def delimited(field: int, payload: bytes) -> bytes:
     """Encode a string, bytes or message field with a number from 1 to 127."""
     length = len(payload)
     return _TAGS[field] + (_LENGTHS[length] if length < 1024 else varint(length)) + payload
+
+
+def in_batches(calls: list[bytes]) -> list[bytes]:
+    """Return serialized `FunctionCall`s in fewer ones."""
+    batches: list[list[bytes]] = []
+    size = BATCH_BYTES
+    for call in calls:
+        size += len(call)
+        if size >= BATCH_BYTES:
+            batches.append([])
+            size = len(call)
+        batches[-1].append(call)
+    return [
+        batch[0] if len(batch) == 1 else cb.FunctionCall(calls=batch).SerializeToString() for batch in batches
+    ]
 
 
 # --- replies ---

@@ -17,13 +17,12 @@ import zmq
 import ray_sched
 from ray_sched import own_modules, pickling
 from ray_sched.client.function_code import build_function
-from ray_sched.client.functions import plain, several
+from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
 from ray_sched.errors import OtherPythonError
 from ray_sched.values import dumps, from_value, loads, loads_pickle, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import CONNECT, tcp
-from tests.waiting import WAIT_S
 
 HOST = "127.0.4.41"
 HERE = "{}.{}".format(*sys.version_info)
@@ -54,7 +53,6 @@ def test_functions_of_modules_are_sent_without_byte_code(
     price = versions_module.Price()
     assert sent(plain(math.sqrt))(None, 4) == 2
     assert sent(plain(price.of))(None, 4) == 8
-    assert sent(several(price.of))(None, [(1,), (2,)], WAIT_S)[0] == [2, 4]
     assert from_value(to_value(price, by_name=True)).of(1) == 2
 
 

@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 from ray_sched import own_modules
-from ray_sched.client.functions import plain, several
+from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
+from ray_sched.executor.calling import call_several
 from ray_sched.executor.fresh_functions import MAX_BYTES, fresh
 from ray_sched.executor.functions import Functions
 from ray_sched.shared_files import LARGE_BYTES
@@ -172,10 +173,9 @@ def test_global_variables_stay() -> None:
 def test_items_of_one_message_do_not_see_each_other_either(bench: Bench) -> None:
     functions = Functions(bench.kvs, None)
     bench.register("add", plain(Counter().add))
-    bench.register("several", several(Counter().add))
     bench.register("with a library", lambda library, seen=[]: add_to(seen))
     assert [functions.get("add")(None, 2) for _ in range(3)] == [2, 2, 2]
-    assert functions.get("several")(None, [(1,), (2,), (3,)], 9.0)[0] == [1, 2, 3]
+    assert call_several(functions.get("add"), None, [(1,), (2,), (3,)], 9.0)[0] == [1, 2, 3]
     assert [functions.get("with a library")(None) for _ in range(3)] == [1, 1, 1]
 
 

@@ -41,7 +41,9 @@ def square(library, number):  # type: ignore[no-untyped-def]
 def test_an_executor_reports_its_start(bench: Bench) -> None:
     bench.start(3, kind="gpu")
     (status,) = bench.statuses()
-    assert status == internal.ThreadStatus(ip=bench.ip, tid=3, running=True, type=internal.GPU, has_load=True)
+    assert status == internal.ThreadStatus(
+        ip=bench.ip, tid=3, running=True, type=internal.GPU, has_load=True, takes_batch=True
+    )
 
 
 def test_a_pin_is_answered_and_reported(bench: Bench) -> None:

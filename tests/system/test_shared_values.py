@@ -8,6 +8,7 @@ import pytest
 
 import ray_sched
 from ray_sched.kvs.client import KvsClient
+from ray_sched.wire.local import shared_folder
 from tests.system.conftest import HOST
 from tests.waiting import eventually
 
@@ -72,5 +73,7 @@ def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch
     array[0] = 7
     assert client.submit(lambda: int(array[0])).result(60) == 7
     client.delete(uploads[-1])  # as the store does if it needs room
+    for cached in shared_folder().glob(f"cache-*/*{uploads[-1][-32:]}"):
+        cached.unlink(missing_ok=True)
     assert client.submit(lambda: int(array[1])).result(60) == 2
     assert len(uploads) == 3

@@ -1,0 +1,155 @@
+"""A shortcut for short calls and chains that need nothing but their arguments.
+
+`Runner.run` also serves batches, triggers, references, traces and stored results. To find out that a call has
+none of these takes it longer than most short functions run. Errors and unusual results go back to the runner.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from functools import partial
+from typing import Any, Final
+
+from ray_sched.client import nesting
+from ray_sched.core.executor_events import CallRequest, DagRequest, Request
+from ray_sched.core.programs import program_of
+from ray_sched.core.references import may_refer
+from ray_sched.executor.answers import LONG_CALL_S
+from ray_sched.executor.calling import UNFINISHED, Failed, call, in_short, unwrapped
+from ray_sched.executor.dependencies import Dependencies
+from ray_sched.executor.parts import Parts
+from ray_sched.executor.running import RunningFunction, RunningFunctions
+from ray_sched.values import dumps_small, from_value
+from ray_sched.wire import cloudburst_pb2 as cb
+
+SHORT_S: Final = 0.001
+NO_DEPENDENCIES: Final = Dependencies()
+
+
+class ShortCalls:
+    """Only the thread that holds the executor's lock may use it."""
+
+    def __init__(self, parts: Parts, running: RunningFunctions, counts: dict[str, int]) -> None:
+        self._parts = parts
+        self._running = running
+        self._counts = counts
+        self._shows_arguments = parts.config.web.arguments != "hidden"
+        self._is_on = parts.config.standalone  # a management node needs the runner's statistics
+
+    def run_next(self) -> bool:
+        """Run the next call of the queue. Returns False, and does nothing, if it needs the runner."""
+        parts = self._parts
+        request = parts.queue.first
+        if request is None or self._running.all or parts.async_calls.all or not self._is_on:
+            return False
+        to, name, began = request.answer_to, request.function, time.monotonic()
+        message: cb.FunctionCall | cb.DagSchedule
+        if isinstance(request, CallRequest):
+            message = request.call
+            given = message.arguments
+            values, keywords, is_short = given.values[:], given.keywords, self._is_short(name, message.code)
+        else:
+            message, codes = request.schedule, request.schedule.codes
+            values, keywords = request.arguments, ()  # type: ignore[assignment]
+            is_short = (
+                message.whole
+                and not request.missed_at
+                and not request.given
+                and not message.continuation.name
+                and len(message.arguments) == bool(values)
+                and all([self._is_short(each, codes.get(each, 0)) for each in (name, *request.following)])
+            )
+        if (
+            not is_short
+            or not to.reply_to
+            or to.key != to.call_id
+            or message.traceparent
+            or message.time_limit_ms
+        ):
+            return False
+        for value in values:
+            if value.shared or may_refer(value.body):
+                return False
+        if parts.arrivals.cancelled and parts.arrivals.cancelled.has(to.call_id, began):
+            return False
+        parts.queue.take_first()
+        parts.journal.begin(request.entry)
+        parts.prints.set_level(message.prints)
+        function = RunningFunction(name, (request,), message.depth, began, math.inf)
+        make_room = partial(self._running.waiting, function)
+        self._running.all.append(function)
+        caller = nesting.Caller(function.depth, make_room, program_of(to.call_id), parts.library, request)
+        try:
+            nesting.run(caller, partial(self._run, request, function, values, keywords, message.as_json))
+        finally:
+            self._running.end(function)
+        return True
+
+    def _is_short(self, name: str, code: int) -> bool:
+        return self._parts.functions.is_usual(name, code) and self._parts.load.usual_s(name) < SHORT_S
+
+    def _run(
+        self,
+        request: Request,
+        function: RunningFunction,
+        values: list[cb.Value],
+        keywords: Any,
+        as_json: bool,
+    ) -> None:
+        parts, name, arguments = self._parts, function.function, None
+        started, before = function.began, []
+        parts.history.note(started, request.names, "{} runs", name)
+        while True:
+            try:
+                loaded = parts.functions.get(name)
+                with parts.unlocked:
+                    if arguments is None:
+                        arguments = [*map(from_value, values)]
+                        request.shown = in_short(arguments, keywords) if self._shows_arguments else ""
+                    result = call(loaded, parts.library, arguments, keywords, as_json)
+                    if type(result) in UNFINISHED:
+                        result = parts.runner.continued(request, result)
+            except BaseException as error:
+                result = Failed(error)
+            now = time.monotonic()
+            if not request.following or type(result) is Failed:
+                break
+            assert isinstance(request, DagRequest)
+            before.append((name, function.began, now, request.shown))
+            request, arguments = request.follow(()), [unwrapped(result)]
+            name = function.function = request.function
+            function.began = now
+        run_s, to = now - function.began, request.answer_to
+        value = None if as_json or now - started >= SHORT_S or parts.prints.open else dumps_small(result)
+        is_call = isinstance(request, CallRequest)
+        if value is not None:
+            is_held = (
+                isinstance(request, CallRequest)
+                and request.call.takes_batch
+                and parts.answers.hold(to, value, request.entry)
+            )
+            if not is_held:
+                parts.answers.result(to, value, NO_DEPENDENCIES, request.entry)
+            parts.history.note(now, (to.call_id, name), "{} is done", name)
+        if before:  # only now, because the caller waits
+            self._note_chain(request, before)
+        if value is not None:
+            parts.runner.log_run(request, run_s, request.error)
+        elif not parts.runner.goes_on(request, NO_DEPENDENCIES, result):
+            request.is_long = now - started >= LONG_CALL_S
+            parts.runner.finish(request, NO_DEPENDENCIES, function.began, result)
+        if now - started >= SHORT_S:
+            parts.answers.send_held()
+        self._counts["calls" if is_call else "dag_runs"] += 1 + len(before)
+        parts.load.ran(name, run_s, now)
+
+    def _note_chain(self, last: Request, runs: list[tuple[str, float, float, str]]) -> None:
+        assert isinstance(last, DagRequest)
+        parts, to_unix_s, dag = self._parts, time.time() - time.monotonic(), last.schedule.dag.name
+        following = [*(name for name, *_ in runs[1:]), last.function]
+        for (name, began, ended, shown), after in zip(runs, following, strict=True):
+            parts.history.note(ended, (last.id, name, dag), "{} is done, and {} follows", name, after)
+            parts.runner.runs.add(last.id, name, dag, ended + to_unix_s, ended - began, ("", ""), shown)
+            parts.load.ended.append((name, 1, 0))
+            parts.load.ran(name, ended - began, ended)

@@ -1,0 +1,71 @@
+"""Calls that are made together travel together, and each still ends by itself."""
+
+import concurrent.futures
+import os
+import time
+from functools import partial
+
+import ray_sched
+from ray_sched.client import batches
+from ray_sched.client.connection import Connection
+from ray_sched.wire import ports
+
+
+def test_calls_share_messages_but_neither_errors_nor_refusals(client, monkeypatch):
+    sent, send = [], Connection.send_request
+    monkeypatch.setattr(Connection, "send_request", lambda *args: sent.append(args[1]) or send(*args))
+    monkeypatch.setattr(batches, "WAIT_S", 0.5)  # however busy the machine is
+    inverse = client.function(lambda x: 1 / (x % 100))
+    nowhere = inverse.options(executor="unknown")
+    futures = [(nowhere if x == 555 else inverse)(x) for x in range(1050)]
+    assert sent.count(ports.FUNCTION_CALL) < 525
+    assert not concurrent.futures.wait(futures, 60).not_done
+    assert "no kind of executor 'unknown'" in str(futures[555].exception())
+    for x, future in enumerate(futures):
+        if x % 100 == 0:
+            assert isinstance(future.exception(), ZeroDivisionError)
+        elif x != 555:
+            assert future.result() == 1 / (x % 100)
+
+
+def test_a_function_that_is_called_once_is_not_registered(client, monkeypatch):
+    client.submit(lambda: 0).result(60)  # this uploads the program
+    sent, send = [], Connection.send_request
+    monkeypatch.setattr(Connection, "send_request", lambda *args: sent.append(args[1]) or send(*args))
+    futures = [client.submit(partial(pow, x), 2) for x in range(50)]
+    assert [future.result(60) for future in futures] == [x * x for x in range(50)]
+    assert ports.FUNCTION_CREATE not in sent
+
+
+def test_a_map_gives_each_function_the_arguments_of_a_single_call(client):
+    add = client.register(lambda library, x, y: x + y, "add two")
+    assert list(client.map(add, [(x, 1) for x in range(300)])) == list(range(1, 301))
+    client.put("mapped", -7)
+    assert list(client.map(abs, [ray_sched.CloudburstReference("mapped")] * 100)) == [7] * 100
+
+
+def test_a_long_call_among_short_ones_holds_no_result_back(client, tmp_path):
+    @client.function
+    def work(x, file):
+        while x == 700 and not os.path.exists(file):
+            time.sleep(0.05)
+        return x
+
+    futures = [work(x, str(tmp_path / "go")) for x in range(1000)]
+    long = futures.pop(700)
+    assert [future.result(60) for future in futures] == [x for x in range(1000) if x != 700]
+    (tmp_path / "go").touch()
+    assert long.result(60) == 700
+
+
+def test_a_call_that_ends_its_executor_costs_only_itself_and_none_runs_twice(client, tmp_path):
+    @client.function
+    def work(x, file):
+        with open(file, "a") as runs:
+            print(x, file=runs)
+        return os._exit(1) if x == 1500 else x
+
+    futures = [work(x, str(tmp_path / "runs")) for x in range(2000)]
+    assert isinstance(futures.pop(1500).exception(60), ray_sched.ExecutorDiedError)
+    assert [future.result(60) for future in futures] == [x for x in range(2000) if x != 1500]
+    assert sorted(map(int, (tmp_path / "runs").read_text().split())) == list(range(2000))
