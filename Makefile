@@ -81,10 +81,10 @@ demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
 
 # The tests with other versions of Ray run at the same time as all others, which use JOBS processes (tests/conftest.py).
-# They print their output when they end.
+# They print their output when they end. ALSO names targets that follow them.
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-all-others test-local test-metrics
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-all-others test-local test-metrics $(ALSO)
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif
@@ -105,7 +105,7 @@ NAMES := import importlib.metadata as m, re; print(*{re.match("[\w-]+", each)[0]
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-containers test-machines
+	$(MAKE) --no-print-directory --keep-going $(if $(ALSO),,--jobs=2) --output-sync=target test-containers test-machines
 
 test-containers: $(FOR_CONTAINERS)
 	$(BIN)/python -m pytest --timeout=1200 --ignore=$(PLAYED)/test_machines.py $(PLAYED)

@@ -17,6 +17,7 @@ import random
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -106,6 +107,8 @@ class Calls:
         self._unfinished: dict[Future[Any], OpenCall] = {}
         self._in_flight: dict[str, OpenCall] = {}
         """The unfinished calls that were sent, by id; the oldest first."""
+        self._ended_streams: weakref.WeakValueDictionary[str, Items] = weakref.WeakValueDictionary()
+        """By id. The end of a stream may overtake its items."""
         self._search_planned = threading.Lock()
         """Held while a search for lost results is planned."""
         self._next_check = 0.0
@@ -272,7 +275,7 @@ class Calls:
 
     def _leave_files(self) -> None:
         """Let the calls go on whose arguments are in files, which end with this client."""
-        with contextlib.suppress(RaySchedError):
+        with contextlib.suppress(RaySchedError, FileNotFoundError):
             for call in [
                 each for each in [*self._in_flight.values()] if each.needs.files and not each.has_files
             ]:
@@ -280,13 +283,16 @@ class Calls:
                 if self._cancel(call.future, force=False):  # it was in the queue
                     call.future.set_exception(NotRunningError("the client was closed before the result came"))
                     move_into_message(call.message)
-                    self._connection.request(
-                        call.port, [call.serialized(), WANTS_REASON], "send a call again", timeout_s
+                    parts = [call.serialized(), WANTS_REASON]
+                    self._connection.send_request(
+                        call.port, parts, "call again", timeout_s, lambda reply: None
                     )
-
-                until = time.monotonic() + timeout_s * bool(self.large_values.origin)
-                while not (call.has_files or call.future.done(LONGEST_POLL_S)) and time.monotonic() < until:
-                    continue
+                until = time.monotonic() + timeout_s
+                while time.monotonic() < until and (
+                    self._connection.has_unaccepted_calls()
+                    or (self.large_values.origin and not call.has_files and not call.future.done())
+                ):
+                    time.sleep(LONGEST_POLL_S)
 
     # --- sending ---
 
@@ -473,6 +479,8 @@ class Calls:
                 self._on_result(*each)
         call = self._in_flight.get(id)
         if call is None:
+            if value.startswith(PROGRESS) and (items := self._ended_streams.get(id)) is not None:
+                items.add(parse(cb.Progress, value[len(PROGRESS) :]))
             return
         if not value.startswith((PROGRESS, SHARED, WATCH, STORED)):
             if len(value) >= LARGE_BYTES:  # the next one can come as a file
@@ -521,6 +529,8 @@ class Calls:
             self._repeat(call, retry)
 
     def _finish(self, call: OpenCall, result: bytes | Lattice | Callable[[], Lattice]) -> None:
+        if call.items is not None:
+            self._ended_streams[call.id] = call.items
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_result(result)  # type: ignore[arg-type]  # see `Future`

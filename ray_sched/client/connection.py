@@ -262,6 +262,9 @@ class Connection:
         self._is_done(replied, math.inf)
         return replied.result()
 
+    def has_unaccepted_calls(self) -> bool:
+        return any(request.port in LOCAL_PORTS for request in self._requests.copy().values())
+
     def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
         """Wait until there is a reply, or until the time is over."""
         if not self.is_in_callback():

@@ -57,12 +57,16 @@ class Presence:
 def at_exit(function: Callable[[], None]) -> None:
     """Call a function when this process ends normally. `atexit` does nothing in processes of
     `multiprocessing`."""
+    waiting = {os.getpid(): function}
+
+    def call_once() -> None:  # and not in a fork
+        waiting.pop(os.getpid(), lambda: None)()
+
+    atexit.register(call_once)
     if "multiprocessing.util" in sys.modules:
         from multiprocessing import util
 
-        util.Finalize(None, function, exitpriority=0)
-    else:
-        atexit.register(function)
+        util.Finalize(None, call_once, exitpriority=0)
 
 
 def _is_notebook() -> bool:

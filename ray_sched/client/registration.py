@@ -134,8 +134,12 @@ class Registration:
             if self._message is None or not self._is_current():
                 self._message = self._build(title)
             elif self._snapshot is not None:
-                for remote in self._snapshot.captured.remote:  # they expire, too
-                    _ = remote.name
+                self._is_pickling = True  # it may be among them
+                try:
+                    for remote in self._snapshot.captured.remote:  # they expire, too
+                        _ = remote.name
+                finally:
+                    self._is_pickling = False
             message = self._message
             for piece in self._large:
                 self._client.register_piece(piece)

@@ -47,6 +47,8 @@ class Items:
         future.add_done_callback(lambda _: self._wake())
 
     def add(self, progress: cb.Progress) -> None:
+        if not progress.HasField("item"):
+            return
         self._unread[progress.number] = progress.item
         if not self.executor:
             self.executor = progress.source

@@ -83,7 +83,7 @@ class ExecutorSender:
         self.held = 0
         """Number of held messages. Any thread may read it."""
         self._retry_at = 0.0
-        self.take_batches: set[Address] = set()
+        self._take_batches: set[Address] = set()
         """The executors whose calls may share messages."""
         self._unpins: dict[Address, tuple[float, list[bytes]]] = {}
         """Unpins that wait for a connection, and until when."""
@@ -92,6 +92,9 @@ class ExecutorSender:
     def is_due(self) -> bool:
         """Whether messages wait that `flush` could not send."""
         return bool(self._held or self._unpins)
+
+    def allow_batches(self, address: Address, is_allowed: bool) -> None:
+        (self._take_batches.add if is_allowed else self._take_batches.discard)(address)
 
     def put(self, address: Address, kind: str, message: bytes) -> None:
         """Send a message with the next `flush`. `kind` is the port's name in the layout."""
@@ -132,7 +135,7 @@ class ExecutorSender:
                 if address in held and kind in HELD:
                     self._hold(address, kind, messages, now)
                     continue
-                is_batch = kind == CALL and len(messages) > 1 and address in self.take_batches
+                is_batch = kind == CALL and len(messages) > 1 and address in self._take_batches
                 left = self._send(address, kind, base, in_batches(messages) if is_batch else messages)
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
@@ -211,7 +214,7 @@ class ExecutorSender:
         An executor that says goodbye still runs calls, so it gets what can be sent within `linger_ms`.
         """
         self._unpins.pop(address, None)
-        self.take_batches.discard(address)
+        self._take_batches.discard(address)
         self._connected.drop(self._place(address, self._layout.unpin))
         held = self._held.pop(address, {})
         for kind in EXECUTOR_PORTS:

@@ -73,10 +73,7 @@ class ExecutorUpdates:
             self.counts["statuses"] += 1
         else:
             self._apply_status(self._status_of(message, len(body)), now)
-        if message.takes_batch and message.running:
-            self.out.take_batches.add(address)
-        elif self.out.take_batches:
-            self.out.take_batches.discard(address)
+        self.out.allow_batches(address, message.takes_batch and message.running)
         if message.has_load:
             if (executor := self._table.executors.get(address)) is not None:
                 executor.utilization = message.busy

@@ -199,7 +199,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
         *("group", "actors", "executors", "dags", "functions"),
         *("reservations", "supply", "demand", "missing_pins", "counts", "queue", "programs"),
     }
-    assert set(status["actors"]) == {*parts[1:8], f"executor-{HOST}-0", f"executor-{HOST}-1"}
+    assert set(status["actors"]) == {*parts[1:], f"executor-{HOST}-1"}
     held = [name for executor in status["executors"] for name in executor["functions"]]
     assert sorted(held) == status["functions"] == ["double", "pair"]
     assert [dag["name"] for dag in status["dags"]] == ["doubled"]

@@ -12,6 +12,7 @@ import pytest
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
+from ray_sched.client.functions import plain
 from ray_sched.client.request_builders import Continuation, DagFunction
 from ray_sched.errors import (
     BadMessageError,
@@ -284,3 +285,16 @@ def test_a_client_does_not_work_after_a_fork(
         client.get("key")
     monkeypatch.undo()
     assert scheduler.requests.empty()
+
+
+def test_what_original_programs_cannot_do_is_refused_in_words(
+    client: Client, scheduler: FakeScheduler
+) -> None:
+    scheduler.reply(ports.FUNCTION_CREATE, OK)
+    with pytest.raises(BadMessageError, match="an original scheduler has no stream"):
+        client.function(count).stream(None)
+    with pytest.raises(BadMessageError, match="an original scheduler has no kinds"):
+        client.function(abs, executor="gpu")(1)
+    for function in (count, wait_async):
+        with pytest.raises(RuntimeError, match="an original executor runs neither"):
+            plain(function)(object())

@@ -13,6 +13,7 @@ from ray_sched.client.captured import Captured
 from ray_sched.client.registration import LatestFunctions
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
+from ray_sched.core.registry import SEVERAL
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.parts import PART_BYTES
@@ -31,7 +32,9 @@ def test_a_large_function_goes_to_the_store_once(
     data = bytes(2 * PART_BYTES)
     executor.client.map(lambda i: data[i], range(20))
     calls = [next_call(scheduler) for _ in range(20)]
-    ((name, registered),) = {(call.name, tuple(registered)) for registered, call in calls[1:]}
+    ((name, registered),) = {
+        (call.name.removesuffix(SEVERAL), tuple(registered)) for registered, call in calls[1:]
+    }
     assert registered == () and name not in calls[0][0]
     assert kvs.existing([f"funcs/{name}"])
 

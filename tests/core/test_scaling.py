@@ -178,7 +178,8 @@ def test_a_short_call_counts_as_a_long_one_while_it_runs_on() -> None:
     assert needed(group, 1005.0)[0] >= 2
 
 
-def test_each_kind_is_needed_for_its_own_calls(group: Scheduler) -> None:
+def test_each_kind_is_needed_for_its_own_calls() -> None:
+    group = scheduler()
     for kind in ("gpu", "", "gpu"):
         group.dispatcher.call(cb.FunctionCall(name="new", kind=kind), 0.0)
     assert needed(group) == (1, 2)

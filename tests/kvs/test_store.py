@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.destination import RESULTS
+from ray_sched.core.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
@@ -263,3 +263,17 @@ def test_the_oldest_results_make_room_for_others(tmp_path: Path) -> None:
         store.put(results[3], LWW(1, bytes(4000)))
         store.expire()
         assert len({*store.keys()} & {*results}) == 2
+
+
+def test_shared_values_are_renewed_without_their_bytes_and_end_with_their_program() -> None:
+    now = 0.0
+    store = Store(clock=lambda: now)
+    renewed, forgotten, of_dead = (SHARED_VALUES + name for name in ("a/0", "a/1", "b/0"))
+    for key in (renewed, forgotten, of_dead):
+        store.put(key, LWW(5, b"value"), 10)
+    store.remove(f"{SHARED_VALUES}b/")
+    assert store.keys() == [renewed, forgotten]
+    store.put(renewed, LWW(1, b""), 20)
+    now = 15.0
+    store.expire()
+    assert store.keys() == [renewed] and store.get(renewed) == LWW(5, b"value")

@@ -11,6 +11,7 @@ import os
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +30,12 @@ PROGRAMS: Final = {"bwrap": "bubblewrap", "ip": "iproute2", "unshare": "util-lin
 USER_ID: Final = 1000
 GROUP_ID: Final = 100
 AS_USER: Final = ("setpriv", f"--reuid={USER_ID}", f"--regid={GROUP_ID}", "--clear-groups", "--inh-caps=-all")
+FORWARD: Final = """
+import signal, socket, sys
+from tests.one_port import Forwarder
+Forwarder(socket.socket(fileno=int(sys.argv[1])), ("127.0.0.1", int(sys.argv[2])))
+signal.pause()
+"""
 START_S: Final = 400.0
 """Longest time for anything here; a busy machine needs minutes to start a group."""
 
@@ -148,6 +155,18 @@ class Pod:
         container = Container(self, options, variables, command, folder / "log", init)
         self._containers.callback(container.kill)
         return container
+
+    @contextmanager
+    def forwarded(self, port: int) -> Iterator[int]:
+        """Play `kubectl port-forward`, which connects to the pod's 127.0.0.1. Returns the port here."""
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            command = ["nsenter", f"--net=/proc/{self.pid}/ns/net", "--", sys.executable, "-c", FORWARD]
+            number = listener.fileno()
+            with subprocess.Popen([*command, str(number), str(port)], cwd=ROOT, pass_fds=[number]) as kubectl:
+                try:
+                    yield listener.getsockname()[1]
+                finally:
+                    kubectl.kill()
 
 
 class Container:

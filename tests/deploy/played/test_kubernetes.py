@@ -1,9 +1,12 @@
-"""The manifest for Kubernetes, with played pods: a head, workers that come and go, and a client."""
+"""The manifest for Kubernetes, with played pods: a head, workers that come and go, and clients within and
+outside."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import ray_sched
+from ray_sched.wire.ports import RELAY
 from tests.deploy.played.containers import Container, Network
 from tests.deploy.played.image import Image
 from tests.deploy.played.kuberay import Kubernetes
@@ -36,8 +39,13 @@ def test_a_group_on_kubernetes(network: Network, tmp_path: Path) -> None:
     kubernetes = Kubernetes(network, tmp_path)
     with network.pod("client") as pod:
         client = pod.start(Image(), ["sleep", "infinity"])
-        with kubernetes.head() as _, kubernetes.worker("executor") as (first, worker):
+        with kubernetes.head() as (head, _), kubernetes.worker("executor") as (first, worker):
             assert python(client, "print(client.submit(where).result(timeout=300))") == first.ip
+            with (
+                head.forwarded(RELAY) as port,
+                ray_sched.connect(f"127.0.0.1:{port}", timeout_s=120) as outside,
+            ):
+                assert outside.submit(pow, 2, 10).result(timeout=300) == 1024
             with kubernetes.worker("executor") as (second, _):
                 worker.terminate()
                 worker.wait()

@@ -121,3 +121,12 @@ def test_a_dag_is_deleted_after_a_question(page: Page) -> None:
     page.get_by_role("button", name="Delete", exact=True).click()
     expect(page.get_by_role("heading", name="Functions", exact=True)).to_be_visible()
     expect(page.get_by_role("link", name=DAG, exact=True)).to_have_count(0)
+
+
+def test_calls_are_filtered_by_their_state_and_show_their_arguments(page: Page) -> None:
+    call(page, "price", '["unheard of"]')
+    expect(page.get_by_role("alert")).to_contain_text("KeyError")
+    page.get_by_role("link", name="Calls", exact=True).click()
+    page.get_by_role("button", name="failed").click()
+    expect(page.get_by_text("('unheard of')")).to_be_visible()
+    expect(page.locator(".state.done")).to_have_count(0)
