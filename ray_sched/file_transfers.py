@@ -51,8 +51,14 @@ class FileServer:
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
-            while self._room.acquire():
-                connection, _ = self._listener.accept()
+            self._listener.settimeout(shared_files.SPARE_S)
+            while True:
+                try:
+                    connection, _ = self._listener.accept()
+                except TimeoutError:  # this machine may have no executor that does it
+                    shared_files.remove_spare()
+                    continue
+                self._room.acquire()
                 threading.Thread(target=self._serve, args=(connection,), name="file", daemon=True).start()
         self.close()
 

@@ -21,6 +21,7 @@ from ray_sched.client import nesting
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
 from ray_sched.client.presence import at_exit
+from ray_sched.cluster.runtime_folder import remove_files
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError
 
@@ -64,7 +65,7 @@ def start(
         raise ConfigError(
             "start() takes neither security.curve nor ray_address: use ray-sched up and connect()"
         )
-    group = _Group(settings)
+    group = _Group(settings, is_last=settings.group_name == free_host)
     try:
         group.wait_for("usable")
         client = connect(settings.address, prints=prints, timeout_s=settings.start_timeout_s / 4)
@@ -77,12 +78,14 @@ def start(
 
 
 class _Group:
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, *, is_last: bool) -> None:
+        """`is_last`: no other group or program will ever have its address."""
         from ray_sched.cluster import ray_environment, running_groups, supervisor  # these need Linux
 
         ray_environment.check_version()
         self.host = config.host
         self._config = config
+        self._is_last = is_last
         self._pid = os.getpid()
         self._log = running_groups.log_file(config.host)
         self._supervisor, self._events = supervisor.spawn(config)
@@ -106,12 +109,13 @@ class _Group:
 
     def stop(self) -> None:
         process = self._supervisor
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or self._events.closed:
             return
-        # The second signal kills everything at once. Only a store in a file has anything to save.
+        # The second signal kills everything at once.
+        config = self._config
         for timeout_s in (
-            self._config.stop_timeout_s if self._config.kvs.path else 0.1,
-            self._config.stop_timeout_s,
+            0.1 if self._is_last and not config.kvs.path else config.stop_timeout_s,
+            config.stop_timeout_s,
         ):
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -119,5 +123,7 @@ class _Group:
         assert process.stdin is not None
         process.stdin.close()
         self._events.close()
+        if self._is_last:
+            remove_files(config)
         if "usable" in self._known:
             self._log.unlink(missing_ok=True)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
+import shutil
 import stat
 import tempfile
 from pathlib import Path
 
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
+from ray_sched.wire.local import address_path
 
 
 def runtime_file(config: Config, name: str) -> Path:
@@ -40,3 +43,15 @@ def runtime_folder(configured: str = "") -> Path:
             f"executor.runtime_dir: others may write to {folder}; use chmod go-w, or choose another one"
         )
     return folder
+
+
+def remove_files(config: Config) -> None:
+    """Remove what a killed group has left for its next start, here and in shared memory."""
+    files = [*runtime_folder(config.executor.runtime_dir).glob(f"{config.host}-*")]
+    for ending in ("", ":*"):
+        files += map(Path, glob.glob(address_path("*", config.host + ending)))
+    for file in files:
+        if file.is_dir():
+            shutil.rmtree(file, ignore_errors=True)
+        else:
+            file.unlink(missing_ok=True)

@@ -220,6 +220,9 @@ class ExecutorQueue:
         """Take it off the queue. A one-shot call or a whole chain that ends needs no `Finished`."""
         self._ready.popleft()
 
+    def put_back(self, request: Request) -> None:
+        self._ready.appendleft(request)
+
     def add_call(self, request: CallRequest) -> None:
         """As `handle` does for `CallArrived`."""
         self._ready.append(request)

@@ -20,6 +20,7 @@ from ray_sched.executor.calling import UNFINISHED, Failed, call, in_short, unwra
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.running import RunningFunction, RunningFunctions
+from ray_sched.reference import CloudburstReference
 from ray_sched.values import dumps_small, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -117,6 +118,10 @@ class ShortCalls:
                 break
             assert isinstance(request, DagRequest)
             before.append((name, function.began, now, request.shown))
+            if isinstance(result, CloudburstReference):  # the runner reads it for the next function
+                parts.queue.put_back(rest := request.follow((result,)))
+                self._note_chain(rest, before)
+                return
             request, arguments = request.follow(()), [unwrapped(result)]
             name = function.function = request.function
             function.began = now

@@ -342,9 +342,9 @@ class IngressLoop(IngressCore):
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self._table.executors.values()
-            is_ours = (
-                config.standalone and config.kvs.host == "embedded" and all(e.is_ours for e in executors)
-            )
+            # A group without executors may wait for original ones.
+            is_ours = all(e.is_ours for e in executors) if executors else bool(config.ray_address)
+            is_ours &= config.standalone and config.kvs.host == "embedded"
             about = f"{self._versions} {ONLY_OURS}" if is_ours else self._versions
             self._reply((socket, envelope, True), reply._replace(reason=about))
             return None

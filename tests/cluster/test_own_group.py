@@ -12,6 +12,8 @@ import pytest
 
 import ray_sched
 from ray_sched.client.port_probe import listening
+from ray_sched.cluster.runtime_folder import runtime_folder
+from ray_sched.wire.local import shared_folder
 from tests.commands import run
 from tests.waiting import eventually
 
@@ -32,6 +34,8 @@ def client(tmp_path_factory):
         with ray_sched.start(settings, executors=2) as client:
             yield client
         assert not listening(client.group.host)
+        for folder in (runtime_folder(), shared_folder()):
+            assert [*folder.glob(f"*{client.group.host}*")] == []
 
 
 @pytest.fixture(scope="module")

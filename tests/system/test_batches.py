@@ -44,6 +44,15 @@ def test_a_map_gives_each_function_the_arguments_of_a_single_call(client):
     assert list(client.map(abs, [ray_sched.CloudburstReference("mapped")] * 100)) == [7] * 100
 
 
+def test_a_reference_between_short_functions_is_always_read(client):
+    client.put("passed on", -3)
+    client.function(lambda: ray_sched.CloudburstReference("passed on"), name="refer")
+    client.function(abs, name="read")
+    client.register_dag("refers", ["refer", "read"], [("refer", "read")])
+    assert [client.call_dag("refers").result(60) for _ in range(50)] == [3] * 50
+    client.delete_dag("refers")
+
+
 def test_a_long_call_among_short_ones_holds_no_result_back(client, tmp_path):
     @client.function
     def work(x, file):

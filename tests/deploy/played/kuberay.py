@@ -101,6 +101,7 @@ class Kubernetes:
                 "RAY_ADDRESS": f"{head}:6379",
                 "RAY_PORT": "6379",
                 "RAY_USAGE_STATS_ENABLED": "0",
+                "KUBERNETES_SERVICE_HOST": "127.0.0.1",  # every container has this variable
                 **env,
             },
             {mount["mountPath"]: claims[mount["name"]] for mount in container.get("volumeMounts", [])},
