@@ -104,7 +104,9 @@ def join(
     running = {run["id"]: run["arguments"] for answer in status.values() for run in answer.get("doing", [])}
     joined: list[tuple[dict[str, Any], Runs]] = []
     for call in sorted(calls, key=lambda call: call.came_at, reverse=True):
-        own = sorted(by_id.get(call.id, []), key=lambda item: item[1].began_unix_s)
+        own = by_id.get(call.id, [])
+        if len(call.executors) > 1:  # those of one executor are in order, and more exactly than their times
+            own.sort(key=lambda item: item[1].began_unix_s)
         ends = last_functions(dags[call.name]) if call.name in dags else None
         error = call.refused or next((run.error for _, run in own if run.error), "")
         if error == RETURNED:

@@ -51,7 +51,7 @@ def wait():
 
 """
 DIES = {
-    "waits": "start(); wait()",
+    "waits": "shared = client.share(1); os.symlink(shared.key, 'key'); start(); wait()",
     "has_forked": "start(); os.fork(); wait()",
     "is_a_notebook": """
 start()
@@ -118,6 +118,9 @@ def test_the_calls_of_a_program_end_if_it_dies(program: Program, attached: Group
         dead, others = ({running[name].id for name in names} for names in (DIES, LIVES_ON))
         eventually(lambda: dead.isdisjoint(programs(attached)), "the calls end", ENDS_S)
         assert programs(attached) == others
+        with ray_sched.connect(attached.name) as client:
+            key = str((program.folder / "key").readlink())
+            eventually(lambda: not client._kvs.existing([key]), "its shared value is removed")
 
 
 def test_a_restarted_scheduler_finds_out_which_programs_have_died(program: Program, attached: Group) -> None:
