@@ -14,16 +14,15 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import ray_sched
 from ray_sched import config_loading
-from ray_sched.client import nesting
-from ray_sched.client.client import Client
-from ray_sched.client.connecting import connect
-from ray_sched.client.presence import at_exit
-from ray_sched.cluster.runtime_folder import remove_files
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError
+
+if TYPE_CHECKING:
+    from ray_sched.client.client import Client
 
 
 def start(
@@ -51,8 +50,9 @@ def start(
             assert client.submit(pow, 2, 10).result() == 1024
         ```
     """
-    if nesting.is_importing():  # an executor imports the module that has started its group
-        return connect()
+    nesting = sys.modules.get("ray_sched.client.nesting")
+    if nesting and nesting.is_importing():  # an executor imports the module that has started its group
+        return ray_sched.connect()
     if sys.platform != "linux":
         raise NotRunningError("groups run on Linux only: start one there, and use ray_sched.connect(HOST)")
     flags = {} if executors is None else {"executor.count": ("executors", executors)}
@@ -67,6 +67,10 @@ def start(
         )
     group = _Group(settings, is_last=settings.group_name == free_host)
     try:
+        # Only now, while the supervisor imports Ray.
+        from ray_sched.client.connecting import connect
+        from ray_sched.client.presence import at_exit
+
         group.wait_for("usable")
         client = connect(settings.address, prints=prints, timeout_s=settings.start_timeout_s / 4)
     except BaseException:
@@ -124,6 +128,8 @@ class _Group:
         process.stdin.close()
         self._events.close()
         if self._is_last:
+            from ray_sched.cluster.runtime_folder import remove_files
+
             remove_files(config)
         if "usable" in self._known:
             self._log.unlink(missing_ok=True)

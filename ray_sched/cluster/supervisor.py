@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import json
 import logging
 import os
@@ -45,6 +46,8 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 `{"stopping": True}` when the stop begins; with `{"error": text}`."""
 
 INTERRUPTED: Final = 130
+FIRST_CALL_S: Final = 0.2
+"""Time for a program to connect before further processes start, and take all cores."""
 MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
 DETACH: Final = b"."
@@ -106,6 +109,8 @@ def start_group(config: Config, on_event: OnEvent) -> Any:
 
     def on_usable() -> None:
         on_event({"usable": config.host})
+        gc.enable()
+        time.sleep(FIRST_CALL_S)
         start_helpers()
 
     return Group.start(
@@ -268,6 +273,7 @@ def _stop_with(stdin: int) -> None:
 
 
 def _main() -> int:
+    gc.disable()  # until the group is usable: imports leave hardly any garbage
     descriptor = int(sys.argv[1])
     config: Config = pickle.load(sys.stdin.buffer)
     logging.basicConfig(
