@@ -147,7 +147,8 @@ def test_only_open_calls_are_lost_and_their_errors_expire(
     monkeypatch.setenv("RAY_SCHED_KVS_RESULT_TTL_S", "3")
     group = up(flags, ups)
     with ray_sched.connect(HOST, timeout_s=WAIT_S) as client:
-        square = client.function(lambda x: x * x, name="square")
+        # Executors have room for a millisecond of work. Without the pause, that may be all late calls.
+        square = client.function(lambda x: time.sleep(0.0002) or x * x, name="square")
         finished = {f"finished {x}": x * x for x in range(300)}
         calls = [square.call(x, response_key=key) for x, key in enumerate(finished)]
         assert [call.result(WAIT_S) for call in calls] == [*finished.values()]
