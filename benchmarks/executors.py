@@ -23,7 +23,7 @@ from typing import Final
 import zmq
 
 from benchmarks.helper import end_with_parent, say_ready
-from ray_sched.core.dispatch import NUMBER_TAG
+from ray_sched.core.call_messages import NUMBER_TAG
 from ray_sched.core.executor_table import COUNT_MASK
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2

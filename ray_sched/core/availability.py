@@ -54,7 +54,7 @@ class Availability:
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
         """All executors that report their load, by kind."""
         self.deep_room: dict[Executor, None] = {}
-        """Executors that only have room for nested calls, of `Executor.least_depth` or deeper."""
+        """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.run_us: dict[str, int] = {}
         """Usual run time of each function, in microseconds."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
@@ -129,6 +129,10 @@ class Availability:
             self.run_us.clear()
         self.run_us[function] = run_us
 
+    def set_reserved(self, executor: Executor, is_reserved: bool) -> None:
+        executor.is_reserved = is_reserved
+        self._update_room(executor)
+
     def _update_room(self, executor: Executor) -> None:
         can_run = (
             executor.reports
@@ -136,7 +140,7 @@ class Availability:
             and not executor.others
             and executor.left_us < ROOM_US
         )
-        has_room = can_run and not executor.least_depth
+        has_room = can_run and not executor.least_depth and not executor.is_reserved
         if has_room != executor.has_room:
             executor.has_room = has_room
             if has_room:

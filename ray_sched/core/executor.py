@@ -6,8 +6,6 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import delimited
 from ray_sched.wire.kinds import CPU, GPU
 
 Address = tuple[str, int]
@@ -67,12 +65,13 @@ class Executor:
     """The unconfirmed functions that are known only from other schedulers."""
     awaiting_status: bool = False
     """The next status counts as a change, for instance because the executor was sent an unpin."""
-    entries: dict[str, bytes] = field(default_factory=dict)
 
     free: bool = False
     """It is in the table's `free` pool."""
     has_room: bool = False
     """It is in the table's `room` pool."""
+    is_reserved: bool = False
+    """It is kept for short calls (see `reserve.py`), and so it is not in that pool."""
     overloaded: bool = False
     """It is in the overloaded part of its pools."""
     suspected: bool = False
@@ -87,6 +86,8 @@ class Executor:
     """Runs that it was sent from here, modulo 2**32."""
     sent_at: float = 0.0
     """When it was sent the last one."""
+    client: bytes | str = b""
+    """Whose call that was."""
     runs: deque[int] = field(default_factory=deque)
     """Expected run times of its unfinished runs from here, in microseconds, oldest first."""
     left_us: int = 0
@@ -106,13 +107,3 @@ class Executor:
     def gpu(self) -> bool:
         """For the policies of other packages."""
         return self.kind == GPU
-
-    def entry(self, function: str) -> bytes:
-        """Return the serialized entry in `DagSchedule.locations` that sends a function to this executor."""
-        found = self.entries.get(function)
-        if found is None:
-            if len(self.entries) >= 2 * MAX_FUNCTIONS:
-                self.entries.clear()
-            entry = delimited(1, function.encode()) + delimited(2, self.name.encode())
-            found = self.entries[function] = delimited(cb.DagSchedule.LOCATIONS_FIELD_NUMBER, entry)
-        return found

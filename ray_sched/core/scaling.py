@@ -71,7 +71,7 @@ def _part(run_us: float) -> float:
 
 def _running(executor: Executor, now: float) -> float:
     """Return which part of an executor its present calls need."""
-    if executor.others or executor.least_depth:
+    if executor.others or executor.least_depth or executor.is_reserved:
         return 1.0
     return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0
 

@@ -12,7 +12,7 @@ with the deepest call is next, then the one with the oldest (`dispatch.py`).
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.core.destination import Plain
@@ -21,6 +21,8 @@ from ray_sched.errors import QueueFullError
 from ray_sched.wire.kinds import CPU
 
 LOW_PRIORITY_TURN: Final = 8
+Client = bytes | str
+"""A caller's address for results, or its connection."""
 
 
 class WaitingCall(NamedTuple):
@@ -36,15 +38,15 @@ class WaitingCall(NamedTuple):
     unix_s: float
     to: Plain
     continued: bool = False
-    client: bytes | str = b""
+    client: Client = b""
     depth: int = 0
     priority: int = 0
     kind: str = CPU
     """The kind of executor for a one-shot call. A DAG may be replaced by one for other kinds."""
 
 
-Turns = OrderedDict[tuple[bytes | str, str], deque[WaitingCall]]
-"""The calls by client, and function or DAG. The first entry is next."""
+Turns = OrderedDict[Client, OrderedDict[str, deque[WaitingCall]]]
+"""The calls by client, and by function or DAG. The first entry is next."""
 
 
 class CallQueue:
@@ -59,54 +61,68 @@ class CallQueue:
         self._taken = 0
 
     def __iter__(self) -> Iterator[WaitingCall]:
-        for turns in self._turns():
-            for calls in turns.values():
-                yield from calls
-
-    def _turns(self) -> Iterator[Turns]:
         for priorities in self._calls.values():
-            yield from priorities.values()
+            for turns in priorities.values():
+                for functions in turns.values():
+                    for calls in functions.values():
+                        yield from calls
 
     def add(self, call: WaitingCall) -> None:
         try:
-            turns = self._calls[call.depth][call.priority]
+            self._calls[call.depth][call.priority][call.client][call.name].append(call)
         except KeyError:
             self.deepest = max(self.deepest, call.depth)
-            turns = self._calls.setdefault(call.depth, {})[call.priority] = OrderedDict()
-        calls = turns.get((call.client, call.name))
-        if calls is None:
-            calls = turns[call.client, call.name] = deque()
-        calls.append(call)
+            turns = self._calls.setdefault(call.depth, {}).setdefault(call.priority, OrderedDict())
+            turns.setdefault(call.client, OrderedDict())[call.name] = deque((call,))
 
     def first(self) -> WaitingCall:
-        """Return the call that `take` would return. Raises KeyError if the queue is empty."""
-        return next(iter(self._calls[self.deepest][self._next_priority()].values()))[0]
-
-    def take(self) -> WaitingCall:
-        """Raises KeyError if the queue is empty."""
-        priorities, priority = self._calls[self.deepest], self._next_priority()
-        self._taken += 1
-        turns = priorities[priority]
-        key, calls = next(iter(turns.items()))
-        call = calls.popleft()
-        if calls:
-            turns.move_to_end(key)
-            return call
-        del turns[key]
-        if not turns:
-            del priorities[priority]
-            if not priorities:
-                del self._calls[self.deepest]
-                self.deepest = max(self._calls, default=-1)
-        return call
-
-    def _next_priority(self) -> int:
+        """Return the call whose turn it is. Raises KeyError if the queue is empty."""
         priorities = self._calls[self.deepest]
+        if len(priorities) == 1:
+            return _first_in(*priorities.values())
         highest = max(priorities)
-        if len(priorities) == 1 or (self._taken + 1) % LOW_PRIORITY_TURN:
-            return highest
-        oldest = {p: next(iter(turns.values()))[0].at for p, turns in priorities.items() if p != highest}
-        return min(oldest, key=oldest.__getitem__)
+        if (self._taken + 1) % LOW_PRIORITY_TURN:
+            return _first_in(priorities[highest])
+        return min((_first_in(turns) for p, turns in priorities.items() if p != highest), key=lambda c: c.at)
+
+    def first_of(self, is_wanted: Callable[[WaitingCall], bool]) -> WaitingCall | None:
+        """Return the first wanted one among the next calls of the clients."""
+        if self.deepest < 0:
+            return None
+        if is_wanted(call := self.first()):
+            return call
+        for _, turns in sorted(self._calls[self.deepest].items(), reverse=True):
+            for functions in turns.values():
+                if is_wanted(call := next(iter(functions.values()))[0]):
+                    return call
+        return None
+
+    def take(self, call: WaitingCall) -> None:
+        """Remove the call that `first` or `first_of` has returned."""
+        self._taken += 1
+        priorities = self._calls[call.depth]
+        turns = priorities[call.priority]
+        functions = turns[call.client]
+        calls = functions[call.name]
+        calls.popleft()
+        if calls:
+            functions.move_to_end(call.name)
+        else:
+            del functions[call.name]
+        if functions:
+            turns.move_to_end(call.client)
+            return
+        del turns[call.client]
+        if not turns:
+            del priorities[call.priority]
+            if not priorities:
+                del self._calls[call.depth]
+                self.deepest = max(self._calls, default=-1)
+
+
+def _first_in(turns: Turns) -> WaitingCall:
+    functions = turns[next(iter(turns))]
+    return functions[next(iter(functions))][0]
 
 
 class Lane(NamedTuple):
@@ -169,9 +185,10 @@ class WaitingCalls:
         if call.to[-1]:
             self._by_id[first_id(call.to[0])] = call
 
-    def take(self, queue: CallQueue) -> WaitingCall | None:
-        """Take the next call of a queue. Return None if that call was cancelled."""
-        call = queue.take()
+    def take(self, queue: CallQueue, call: WaitingCall | None = None) -> WaitingCall | None:
+        """Take a call out of a queue, by default the next one. Return None if that call was cancelled."""
+        call = call or queue.first()
+        queue.take(call)
         if call.number in self._cancelled:
             self._cancelled.discard(call.number)
             return None

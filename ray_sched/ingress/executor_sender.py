@@ -16,7 +16,7 @@ from typing import Final
 
 import zmq
 
-from ray_sched.core.dispatch import CALL, SCHEDULE, TRIGGER
+from ray_sched.core.call_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.request_ports import Drop

@@ -19,9 +19,10 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.arrivals import Arrivals
+from ray_sched.core.call_messages import CALL, SCHEDULE
 from ray_sched.core.dags import Plan, plan_of
 from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
-from ray_sched.core.dispatch import CALL, SCHEDULE, Dispatched, Dispatcher
+from ray_sched.core.dispatch import Dispatched, Dispatcher
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
 from ray_sched.core.policies import load_policy
@@ -505,7 +506,7 @@ class IngressCore(ExecutorUpdates):
         for pin in update.pins:
             self._table.pinned(pin.address, pin.function, now)
         for name, registered_us in update.functions.items():
-            self._dispatcher.set_code(name, registered_us)
+            self._dispatcher.messages.set_code(name, registered_us)
         if update.is_snapshot:
             self._knows_dags = True
             self._start_if_synced(now)
@@ -513,7 +514,7 @@ class IngressCore(ExecutorUpdates):
     def on_registered(self, function: str) -> None:
         """Let calls run the new code of a function. Each registration has a later time than the last one."""
         self._registered_us = max(time.time_ns() // 1000, self._registered_us + 1)
-        self._dispatcher.set_code(function, self._registered_us)
+        self._dispatcher.messages.set_code(function, self._registered_us)
 
     def learn_executors(self, known: Known, now: float) -> None:
         """Start with the executors that the Policy knows."""

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Protocol
 
-from ray_sched.core.dispatch import CALL, TRIGGER
+from ray_sched.core.call_messages import CALL, TRIGGER
 from ray_sched.core.executor import Address, Status
 from ray_sched.core.executor_events import (
     CallArrived,

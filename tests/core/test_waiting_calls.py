@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from ray_sched.config import PolicyConfig
+from ray_sched.core.call_messages import CALL, TRIGGER
 from ray_sched.core.dags import plan_of
-from ray_sched.core.dispatch import CALL, NO_EXECUTOR_S, TRIGGER, Dispatched
+from ray_sched.core.dispatch import NO_EXECUTOR_S, Dispatched
 from ray_sched.core.executor import Address, Executor, Status
 from ray_sched.core.executor_table import COUNT_MASK
 from ray_sched.core.waiting_calls import WaitingCall, WaitingCalls
@@ -223,8 +224,8 @@ def test_a_function_stays_on_its_executor_if_others_are_no_nearer_to_the_data() 
 
 def test_calls_name_the_latest_version_of_the_code() -> None:
     group = Group(1)
-    group.dispatcher.set_code("a", 7)
-    group.dispatcher.set_code("a", 8)
+    group.dispatcher.messages.set_code("a", 7)
+    group.dispatcher.messages.set_code("a", 8)
     _, sends = group.dispatcher.call(cb.FunctionCall(name="a"), 1.0)
     assert cb.FunctionCall.FromString(sends[0][2]).code == 8
     group.arrive((_, sends))

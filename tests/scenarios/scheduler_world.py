@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
 from ray_sched.core.arrivals import Arrivals
+from ray_sched.core.call_messages import CALL, SCHEDULE
 from ray_sched.core.dags import Plan, plan_of
 from ray_sched.core.destination import Destination
-from ray_sched.core.dispatch import CALL, SCHEDULE, Dispatched, Dispatcher
+from ray_sched.core.dispatch import Dispatched, Dispatcher
 from ray_sched.core.executor import Address, Status
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.pinning import Pinning
