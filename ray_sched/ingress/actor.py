@@ -50,48 +50,48 @@ class IngressActor:
     @ray.method(concurrency_group="events")
     def learn(self, update: Update) -> None:
         """From the Scheduler: changes of DAGs and functions. Returns when they are applied."""
-        self._in_loop(lambda now: self._loop.learn(update, now))
+        self._in_loop(lambda now: self._loop.calls.learn(update, now))
 
     @ray.method(concurrency_group="events")
     def send(self, sends: tuple[Send, ...]) -> None:
         """From the Policy: pins and unpins to send."""
-        self._loop.mailbox.put(lambda now: self._loop.send(sends, now))
+        self._loop.mailbox.put(lambda now: self._loop.executors.send(sends, now))
 
     @ray.method(concurrency_group="events")
     def died(self, address: Address, will_restart: bool) -> None:
         """From the Policy: an executor has died, and whether Ray restarts it."""
-        self._loop.mailbox.put(lambda now: self._loop.died(address, will_restart, now))
+        self._loop.mailbox.put(lambda now: self._loop.executors.died(address, will_restart, now))
 
     @ray.method(concurrency_group="events")
     def retire(self, address: Address) -> bool:
         """From the Policy: an executor that has no work shall get no further calls. Returns False if it
         has some."""
-        return self._in_loop(lambda now: self._loop.retire(address))
+        return self._in_loop(lambda now: self._loop.executors.retire(address))
 
     @ray.method(concurrency_group="events")
     def supply(self, supply: Supply) -> None:
         """From the Policy: how many executors there are, and whether further ones may start."""
-        self._loop.mailbox.put(lambda now: self._loop.on_supply(supply))
+        self._loop.mailbox.put(lambda now: self._loop.calls.on_supply(supply))
 
     @ray.method(concurrency_group="events")
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:
         """From the Policy: the keys that are cached at each IP address."""
-        self._loop.mailbox.put(lambda now: self._loop.set_cached_keys(keys))
+        self._loop.mailbox.put(lambda now: self._loop.executors.set_cached_keys(keys))
 
     @ray.method(concurrency_group="events")
     def merge_locations(self, locations: list[tuple[str, Address]]) -> None:
         """From Gossip: what a peer says about the functions of executors."""
-        self._loop.mailbox.put(lambda now: self._loop.merge_locations(locations, now))
+        self._loop.mailbox.put(lambda now: self._loop.executors.merge_locations(locations, now))
 
     # --- questions ---
 
     def statuses(self) -> list[tuple[Status, float]]:
         """Return the status of each executor and when it came, for a restarted Policy."""
-        return self._in_loop(lambda now: self._loop.statuses())
+        return self._in_loop(lambda now: self._loop.executors.statuses())
 
     def ready(self) -> dict[str, Any]:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
-        if not self._loop.synced.wait(self._config.start_timeout_s):
+        if not self._loop.calls.synced.wait(self._config.start_timeout_s):
             raise TimedOutError(
                 "the ingress did not hear from the Scheduler and the Policy within start_timeout_s = "
                 f"{self._config.start_timeout_s:g} s"
@@ -104,15 +104,17 @@ class IngressActor:
 
     def recent_calls(self, after_unix_s: float, most: int) -> list[RecentCall]:
         """As `call_reports.recent_calls`."""
-        return self._in_loop(lambda now: self._loop.recent_calls(after_unix_s, most, now))
+        return self._in_loop(lambda now: self._loop.calls.recent_calls(after_unix_s, most, now))
 
     def is_waiting(self, call_id: str) -> bool:
         """Return whether a call waits for an executor with room."""
-        return self._in_loop(lambda now: self._loop.is_waiting(call_id))
+        return self._in_loop(lambda now: self._loop.calls.is_waiting(call_id))
 
     def waiting_among(self, names: Collection[str]) -> tuple[list[str], list[Address]]:
         """Return those ids and keys whose calls wait for an executor, and the addresses of all executors."""
-        return self._in_loop(lambda now: (self._loop.waiting_among(names), self._loop.executor_addresses()))
+        return self._in_loop(
+            lambda now: (self._loop.calls.waiting_among(names), self._loop.executors.executor_addresses())
+        )
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""
@@ -120,7 +122,7 @@ class IngressActor:
 
     def why(self, name: str) -> ActorTrace:
         """Return what is known about a call, a result's key, a function, a DAG, an executor or a request."""
-        return self._in_loop(lambda now: self._loop.why(name, now))
+        return self._in_loop(lambda now: self._loop.calls.why(name, now))
 
     def stop(self) -> None:
         self._metrics.stop()

@@ -4,15 +4,16 @@ The messages of one turn of the loop are sent together at its end, port by port.
 once for each port, and writes its messages with one system call.
 
 If an executor's socket is full, messages of calls are held until there is room again, and so are the messages
-behind them. `on_full` and `on_room` say when, so that new calls go elsewhere in the meantime.
+behind them. `flush` says when, so that new calls go elsewhere in the meantime.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Iterable
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 import zmq
 
@@ -47,33 +48,36 @@ EXECUTOR_PORTS: Final = ("pin", "call", "schedule", "trigger")
 """Ports that this class connects to, besides "unpin"."""
 
 
+class Outcome(Enum):
+    FULL = auto()
+    """The first message is held for the executor."""
+    ROOM = auto()
+    """None is held any more, and there is room again."""
+    UNSENDABLE = auto()
+    """The executor does not take messages that cannot be held."""
+    DROPPED = auto()
+
+
+class Report(NamedTuple):
+    outcome: Outcome
+    address: Address
+    kind: str = ""
+    message: bytes = b""
+    """The one that was dropped."""
+
+
 class ExecutorSender:
     def __init__(
-        self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        layout: Layout,
-        on_unsendable: Callable[[Address], None],
-        drop: Drop,
-        on_unsent: Callable[[str, bytes], None] = lambda kind, message: None,
-        keys: Keys | None = None,
-        on_full: Callable[[Address], None] = lambda address: None,
-        on_room: Callable[[Address], None] = lambda address: None,
+        self, context: zmq.Context[zmq.Socket[bytes]], layout: Layout, drop: Drop, keys: Keys | None = None
     ) -> None:
-        """`on_full` is called when the first message is held for an executor, and `on_room` when none is held
-        and there is room again. `on_unsent` is called with the kind of each dropped message and the message,
-        `on_unsendable` with the executor whose messages were dropped.
-        """
         most = make_room(context)
         # No host names, because looking one up would block the loop.
         self._sockets = PushSockets(context, most, host_names=False, keys=keys)
         # An unpin that waits in a socket for a lost executor would reach its successor, after the new pin.
         self._connected = PushSockets(context, most, host_names=False, keys=keys, only_connected=True)
         self._layout = layout
-        self._on_unsendable = on_unsendable
         self._drop = drop
-        self._on_unsent = on_unsent
-        self._on_full = on_full
-        self._on_room = on_room
+        self._reports: list[Report] = []
         self._next = defaultdict[str, defaultdict[Address, list[bytes]]](
             lambda: defaultdict(list), {kind: defaultdict(list) for kind in HELD}
         )
@@ -90,8 +94,8 @@ class ExecutorSender:
 
     @property
     def is_due(self) -> bool:
-        """Whether messages wait that `flush` could not send."""
-        return bool(self._held or self._unpins)
+        """Whether `flush` has something left to send or to report."""
+        return bool(self._held or self._unpins or self._reports)
 
     def allow_batches(self, address: Address, is_allowed: bool) -> None:
         (self._take_batches.add if is_allowed else self._take_batches.discard)(address)
@@ -120,8 +124,9 @@ class ExecutorSender:
             else:
                 del self._unpins[address]
 
-    def flush(self, now: float) -> None:
-        """Send the messages of this turn, and try held ones again. `now` is `time.monotonic()`."""
+    def flush(self, now: float) -> list[Report]:
+        """Send the messages of this turn, and try held ones again. Return what happened since the last
+        time."""
         if self._unpins:
             self._send_unpins(now)
         held = self._held
@@ -140,11 +145,13 @@ class ExecutorSender:
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
                     self._hold(address, kind, left, now)
-                    self._on_full(address)
+                    self._reports.append(Report(Outcome.FULL, address))
                 elif left:
-                    self._on_unsendable(address)
+                    self._reports.append(Report(Outcome.UNSENDABLE, address))
                     self._drop_all(address, kind, left)
             executors.clear()
+        reports, self._reports = self._reports, []
+        return reports
 
     def _send(self, address: Address, kind: str, base: int, messages: list[bytes]) -> list[bytes]:
         """Return the messages for which there was no room."""
@@ -152,9 +159,9 @@ class ExecutorSender:
             sent = self._sockets.send_all(self._place(address, base), messages)
         except BadMessageError as error:
             self._drop("send", error)
-            self._on_unsendable(address)
+            self._reports.append(Report(Outcome.UNSENDABLE, address))
             for message in messages:
-                self._on_unsent(kind, message)
+                self._reports.append(Report(Outcome.DROPPED, address, kind, message))
             return []
         return messages[sent:]
 
@@ -173,7 +180,7 @@ class ExecutorSender:
     def _drop_all(self, address: Address, kind: str, messages: Iterable[bytes]) -> None:
         for message in messages:
             self._drop("send", f"executor {address[0]}:{address[1]} takes no more messages")
-            self._on_unsent(kind, message)
+            self._reports.append(Report(Outcome.DROPPED, address, kind, message))
 
     def _retry(self, now: float) -> None:
         """Send held messages while there is room, and drop those that were held for too long."""
@@ -199,7 +206,7 @@ class ExecutorSender:
             if any(of_executor.values()) or not self._has_room(address, of_executor):
                 held[address] = of_executor
             else:
-                self._on_room(address)
+                self._reports.append(Report(Outcome.ROOM, address))
 
     def _has_room(self, address: Address, kinds: Iterable[str]) -> bool:
         """Return whether the executor's sockets take more. They may not, if the held messages were

@@ -22,15 +22,17 @@ from ray_sched.cluster.messages import (
 )
 from ray_sched.config import Config
 from ray_sched.core.call_counts import CallCounts
+from ray_sched.core.call_messages import CALL, SCHEDULE
+from ray_sched.core.destination import Destination
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.lost_calls import LostCallDetector
 from ray_sched.core.pins import parse_answer_name
 from ray_sched.errors import BadMessageError, NoResourcesError
-from ray_sched.ingress.executor_sender import ExecutorSender
+from ray_sched.ingress.executor_sender import ExecutorSender, Outcome
 from ray_sched.ingress.forwarding import EventForwarding
-from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.ingress.request_ports import Counts
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
@@ -43,20 +45,27 @@ DEPART_FLUSH_MS: Final = 100
 
 
 class ExecutorUpdates:
-    _lost: LostCallDetector
-    _dispatcher: Dispatcher
-    out: ExecutorSender
-    _events: EventForwarding
-
-    def __init__(self, config: Config) -> None:
+    def __init__(
+        self,
+        config: Config,
+        table: ExecutorTable,
+        dispatcher: Dispatcher,
+        lost: LostCallDetector,
+        out: ExecutorSender,
+        events: EventForwarding,
+        counts: Counts,
+        synced: threading.Event,
+    ) -> None:
         self._config = config
         self._max_name_bytes = config.constants.max_name_bytes
-        self.counts: Counter[str] = Counter()
-        self.synced = threading.Event()
-        """Set when all executors and DAGs are known."""
-        self._warnings = RateLimitedWarnings(log)
-        self._table = ExecutorTable(config)
-        self._call_counts = CallCounts()
+        self._table = table
+        self._dispatcher = dispatcher
+        self._lost = lost
+        self._out = out
+        self._events = events
+        self._counts = counts
+        self._synced = synced
+        self.call_counts = CallCounts()
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. Its calls may still run."""
 
@@ -70,21 +79,21 @@ class ExecutorUpdates:
         ):
             if message.reconnections:
                 self._lost.reconnected(address, message.reconnections, now)
-            self.counts["statuses"] += 1
+            self._counts["statuses"] += 1
         else:
             self._apply_status(self._status_of(message, len(body)), now)
-        self.out.allow_batches(address, message.takes_batch and message.running)
+        self._out.allow_batches(address, message.takes_batch and message.running)
         if message.has_load:
             if (executor := self._table.executors.get(address)) is not None:
                 executor.utilization = message.busy
             self._dispatcher.on_load(address, message, now)
             for ended in message.ended:
-                self._call_counts.add(ended.function, ended.done, ended.failed)
+                self.call_counts.add(ended.function, ended.done, ended.failed)
             if message.died:  # the executor's journal does not have their functions
                 died = set(message.died)
                 for decision in self._dispatcher.decisions.after(0.0, self._config.constants.remembered):
                     if decision.id in died:
-                        self._call_counts.add(decision.name, 0, 1)
+                        self.call_counts.add(decision.name, 0, 1)
             if message.HasField("done_s") and self._dispatcher.has_received_all(message):
                 self._lost.done(address, now - message.done_s)
         else:
@@ -120,14 +129,14 @@ class ExecutorUpdates:
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
         # A restarted Ingress does not know the executors yet, but its log has calls that were sent to them.
-        if not status.running and (changed or not self.synced.is_set()):
-            self.out.give_up(status.address, DEPART_FLUSH_MS)
+        if not status.running and (changed or not self._synced.is_set()):
+            self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._lost.executor_ended(status.address, now)
         if status.running and status.reconnections:
             self._lost.reconnected(status.address, status.reconnections, now)
         if changed:
             self._events.add(StatusReceived(status, now), urgent=not status.running)
-        self.counts["statuses"] += 1
+        self._counts["statuses"] += 1
 
     def on_pin_accept(self, body: bytes, now: float) -> None:
         answer = parse(cb.GenericResponse, body)
@@ -152,7 +161,7 @@ class ExecutorUpdates:
             else:
                 self._silent[address] = now
             self._events.add(ExecutorTimedOut(address, now))
-            self.out.give_up(address)
+            self._out.give_up(address)
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
@@ -160,20 +169,38 @@ class ExecutorUpdates:
 
     # --- from the sender ---
 
-    def _on_unsendable(self, address: Address) -> None:
-        self._table.suspect(address)
-        self._events.add(SendsBlocked(address))
+    def flush(self, now: float) -> None:
+        """Send the messages of this turn, and take in what could not be sent."""
+        for outcome, address, kind, message in self._out.flush(now):
+            if outcome is Outcome.DROPPED:
+                self._on_unsent(kind, message)
+            elif outcome is Outcome.ROOM:
+                self._table.relieve(address)
+                self._events.add(SendsResumed(address))
+            else:
+                self._table.suspect(address, full=outcome is Outcome.FULL)
+                self._events.add(SendsBlocked(address))
+            if outcome is Outcome.FULL:
+                self._counts["full"] += 1
+                self._counts.warn(
+                    "an executor gets no calls for now", "{}:{} takes no more messages".format(*address)
+                )
 
-    def _on_full(self, address: Address) -> None:
-        self.counts["full"] += 1
-        ip, tid = address
-        self._warnings.add("an executor gets no calls for now", f"{ip}:{tid} takes no more messages")
-        self._table.suspect(address, full=True)
-        self._events.add(SendsBlocked(address))
-
-    def _on_room(self, address: Address) -> None:
-        self._table.relieve(address)
-        self._events.add(SendsResumed(address))
+    def _on_unsent(self, kind: str, message: bytes) -> None:
+        """The sender dropped a message. Only calls and schedules have a caller who waits."""
+        if kind == CALL:
+            call = cb.FunctionCall.FromString(message)
+            if not call.name:  # a batch, or a request to cancel
+                for each in call.calls:
+                    self._on_unsent(kind, each)
+                return
+            to = Destination.of_call(call)
+        elif kind == SCHEDULE:
+            to = Destination.of_error(cb.DagSchedule.FromString(message))
+        else:
+            return
+        reason = "its executor took no more messages; it may have run"
+        self._lost.not_sent(to, reason, cb.NO_RESOURCES)
 
     # --- from other actors ---
 
@@ -186,17 +213,17 @@ class ExecutorUpdates:
                 continue
             if kind == "unpin":
                 self._table.unpinned(address, message.decode())
-                self.out.unpin(address, message, now)
+                self._out.unpin(address, message, now)
             else:
                 self._table.pin_sent(address)
-                self.out.put(address, kind, message)
+                self._out.put(address, kind, message)
 
     def died(self, address: Address, will_restart: bool, now: float) -> None:
         """An executor's process has ended; `will_restart` says whether Ray restarts it."""
         if address in self._table.executors:
             self._table.relieve(address)
             (self._table.died if will_restart else self._table.remove)(address)
-            self.out.give_up(address)
+            self._out.give_up(address)
             self._lost.executor_ended(address, now)
 
     def retire(self, address: Address) -> bool:

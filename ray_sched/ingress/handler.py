@@ -10,23 +10,25 @@ from __future__ import annotations
 
 import logging
 import random
+import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.call_messages import CALL, SCHEDULE
+from ray_sched.core.call_messages import CALL
 from ray_sched.core.dags import Plan, plan_of
 from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
 from ray_sched.core.dispatch import Dispatched, Dispatcher
+from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
 from ray_sched.core.policies import load_policy
-from ray_sched.core.programs import Program, ProgramFile, Programs, detached, is_program, program_of
+from ray_sched.core.programs import Program, Programs, detached, is_program, program_of
 from ray_sched.core.run_log import CANCELLED
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
@@ -35,16 +37,18 @@ from ray_sched.errors import BadMessageError, CallCancelledError, NoResourcesErr
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.calls_once import CallsOnce
-from ray_sched.ingress.executor_sender import HOLD_S
+from ray_sched.ingress.client_replies import ClientReplies
+from ray_sched.ingress.executor_sender import HOLD_S, ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
-from ray_sched.ingress.request_ports import AnyReply, Peer, count_refusal
+from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.observe.logs import entry_logger, fields
 from ray_sched.record_file import PendingRecords, restored
 from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.cloudburst_pb2 import RemoteError
-from ray_sched.wire.codec import ACCEPTED, BATCH_CALLS, WATCH, Reply, accepted, check_names, parse, refusal
+from ray_sched.wire.codec import BATCH_CALLS, WATCH, Reply, accepted, check_names, parse, refusal
 from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
@@ -55,19 +59,58 @@ MAX_SENT_AT_ONCE: Final = 200
 """Waiting calls that are sent before the loop looks at its ports again."""
 
 
-class IngressCore(ExecutorUpdates):
-    def __init__(self, config: Config) -> None:
-        """`out`, `_events`, and then `open` complete it."""
-        super().__init__(config)
-        self._knows_executors = self._knows_dags = False
+class Outside(Protocol):
+    """What needs sockets, threads or other actors."""
+
+    def reply(self, peer: Peer, reply: Reply) -> bool:
+        """Return False if the reply has to be sent again later."""
+
+    def request_state(self, now: float) -> None:
+        """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
+
+    def check_calls(self, check: Check) -> None:
+        """Find out which calls are lost, and then call `lost.checked`."""
+
+    def check_programs(self, missing: Sequence[Program]) -> None:
+        """Find out whose addresses refuse connections, and then call `programs.refused`."""
+
+    def remove_shared(self, program: str) -> None:
+        """Remove the values that a program has shared."""
+
+
+class Files(NamedTuple):
+    sent: CallLog
+    waiting: PendingRecords[WaitingCall]
+    programs: PendingRecords[Program]
+
+
+class CallHandler:
+    def __init__(
+        self,
+        config: Config,
+        outside: Outside,
+        files: Files,
+        out: ExecutorSender,
+        events: EventForwarding,
+        counts: Counts,
+        rng: random.Random,
+        now: float,
+    ) -> None:
+        self._config = config
+        self._max_name_bytes = config.constants.max_name_bytes
+        self._outside = outside
+        self.out = out
+        self._events = events
+        self.counts = counts
+        self.table = ExecutorTable(config)
+        self.synced = threading.Event()
+        """Set when all executors and DAGs are known."""
+        self.knows_executors = self.knows_dags = False
         self._deferred: deque[tuple[float, int, bytes, Peer | None]] = deque()
         """Calls that came before executors and DAGs were known: deadline, port, body, and peer if it waits
         for a reply."""
-        self._accepted: dict[tuple[Any, bytes], list[bytes]] = {}
-        """Accepted requests whose callers get a common reply later, by socket and caller."""
-        self._partly_refused: list[tuple[Peer, Reply]] = []
-        """Replies that are sent with them, and repeated if the caller is busy."""
-        self._arrivals = Arrivals()
+        self.replies = ClientReplies(outside.reply, counts)
+        self.arrivals = Arrivals()
         self.cancelled: deque[WaitingCall] = deque()
         """Calls that were cancelled in the queue, and whose callers do not know it yet."""
         self._fail_until = 0.0
@@ -79,38 +122,29 @@ class IngressCore(ExecutorUpdates):
         self._is_work_reported = False
         """Whether the Policy knows that there are calls."""
         self._supply: Supply = {}
-        self._requests = Ring(config.constants.remembered)
+        self.requests = Ring(config.constants.remembered)
         """History of the requests that the Scheduler got."""
-        self._requests.on_entry = entry_logger(log, logging.DEBUG)
+        self.requests.on_entry = entry_logger(log, logging.DEBUG)
         self._debug = log.isEnabledFor(logging.DEBUG)
-        self._sent = 0
+        self.sent = 0
         """Number of calls that were sent."""
         self._unlogged: list[tuple[Any, ...]] = []
         """Calls of this turn that are not in the call log yet."""
 
-    def open(
-        self,
-        call_log: CallLog,
-        waiting_file: PendingRecords[WaitingCall],
-        programs_file: ProgramFile,
-        rng: random.Random,
-        now: float,
-    ) -> None:
-        self._call_log, self._waiting_file = call_log, waiting_file
-        self._programs = Programs(programs_file, now)
+        self._call_log, self._waiting_file = files.sent, files.waiting
+        self.programs = Programs(files.programs, now)
         self._unsent = {
             number: call._replace(to=restored(Destination, call.to).plain())
-            for number, call in waiting_file.all().items()
+            for number, call in files.waiting.all().items()
         }
         """The calls that an earlier process accepted and did not send."""
-        config = self._config
-        self._lost = LostCallDetector(call_log, now, config.scheduler.executor_timeout_s)
+        self.lost = LostCallDetector(files.sent, now, config.scheduler.executor_timeout_s)
         self._dispatcher = Dispatcher(
-            self._table,
+            self.table,
             self._plans,
             load_policy(config.policy),
             random.Random(config.policy.seed or rng.getrandbits(64)),
-            self._arrivals,
+            self.arrivals,
             config.constants.remembered,
             max_waiting_calls=config.scheduler.max_waiting_calls,
             max_waiting_bytes=config.scheduler.max_waiting_bytes,
@@ -122,60 +156,49 @@ class IngressCore(ExecutorUpdates):
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._dispatcher.to_add[kind] = ""  # until the Policy says more
         self._once = CallsOnce(self._dispatcher, self.out)
+        self.executors = ExecutorUpdates(
+            config, self.table, self._dispatcher, self.lost, out, events, counts, self.synced
+        )
+
+    @property
+    def is_due(self) -> bool:
+        """Whether there is something to do soon, even if no messages come."""
+        return bool(self.replies.is_due or self._deferred or self.cancelled or self.waiting_calls)
 
     @property
     def waiting_calls(self) -> int:
         """The number of calls that wait for an executor with room."""
         return self._dispatcher.waiting.count
 
-    def _reply(self, peer: Peer, reply: Reply) -> bool:
-        """Return False if the reply has to be sent again later."""
-        raise NotImplementedError
-
-    def _request_state(self, now: float) -> None:
-        """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
-        raise NotImplementedError
-
-    def _check_calls(self, check: Check) -> None:
-        """Find out which calls are lost, and then call `_lost.checked`."""
-        raise NotImplementedError
-
-    def _check_programs(self, missing: Sequence[Program]) -> None:
-        """Find out whose addresses refuse connections, and then call `_programs.refused`."""
-        raise NotImplementedError
-
-    def _remove_shared(self, program: str) -> None:
-        """Remove the values that a program has shared."""
-
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
-        self._table.age(now)
-        self.remove_silent(now)
+        self.table.age(now)
+        self.executors.remove_silent(now)
         for call, error in self._dispatcher.take_expired(now):
             self._fail(call.to, error)
             self._waiting_file.remove(call.number)
         self._report_needed(now)
         self._events.drop_oldest()
-        if missing := self._programs.missing(now):
-            self._check_programs(missing)
-        for program in self._programs.dead(now):
+        if missing := self.programs.missing(now):
+            self._outside.check_programs(missing)
+        for program in self.programs.dead(now):
             log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
             self._cancel(cb.FunctionCall(id=program, cancel=cb.RUNNING), now)
             if not any(program_of(call.to[0]) == detached(program) for call in self._dispatcher.waiting):
-                self._remove_shared(program)
-        check = self._lost.next_check(now)
+                self._outside.remove_shared(program)
+        check = self.lost.next_check(now)
         if check is not None:
-            self._check_calls(check)
-        if self._lost.unchecked:
-            log.warning("calls=%d may be lost, and are too many to be checked", self._lost.unchecked)
-            self._lost.unchecked = 0
+            self._outside.check_calls(check)
+        if self.lost.unchecked:
+            log.warning("calls=%d may be lost, and are too many to be checked", self.lost.unchecked)
+            self.lost.unchecked = 0
         if not self.synced.is_set():
-            self._request_state(now)
+            self._outside.request_state(now)
 
     def _report_needed(self, now: float) -> None:
         """Tell the Policy how many executors the calls can use, for as long as there are calls."""
         waiting = self._dispatcher.waiting
-        needed = needed_by_calls(waiting, self._table, self._plans, now)
+        needed = needed_by_calls(waiting, self.table, self._plans, now)
         if needed or self._is_work_reported:
             self._events.add(CallsWaiting(needed), urgent=not self._is_work_reported)
             self._is_work_reported = bool(needed)
@@ -192,13 +215,13 @@ class IngressCore(ExecutorUpdates):
         if call.cancel:
             check_names(self._max_name_bytes, call.id)
             return self._cancel(call, now)
-        if not self._knows_dags or not self._knows_executors:
+        if not self.knows_dags or not self.knows_executors:
             self._defer(ports.FUNCTION_CALL, body, peer, now)
             return None
         if not call.name and call.calls:
             return self._on_batch(call.calls, peer, now)
         reply = self._take_call(call, body, peer[1][0], now)
-        return self._accept_later(peer, reply) if call.reply_to else reply
+        return self.replies.accept_later(peer, reply) if call.reply_to else reply
 
     def _on_batch(self, calls: Sequence[bytes], peer: Peer, now: float) -> AnyReply | None:
         """Take calls that came together. Each one is accepted or refused by itself."""
@@ -214,8 +237,8 @@ class IngressCore(ExecutorUpdates):
                 response.refused.add(response_id=call.id).MergeFromString(reply.body)
                 response.reasons.append(reply.reason[:MAX_REASON])
         if not response.refused:
-            return self._accept_later(peer, response.SerializeToString())
-        self._partly_refused.append((peer, Reply(response.SerializeToString())))
+            return self.replies.accept_later(peer, response.SerializeToString())
+        self.replies.refuse_partly(peer, Reply(response.SerializeToString()))
         return None
 
     def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> AnyReply:
@@ -242,7 +265,7 @@ class IngressCore(ExecutorUpdates):
         continued = call.HasField("continuation")
         if continued or len(body) > self._max_name_bytes:
             self._check_dag_call(call)
-        if not self._knows_dags or not self._knows_executors:
+        if not self.knows_dags or not self.knows_executors:
             self._defer(ports.DAG_CALL, body, peer, now)
             return None
         if call.once and (reply := self._once.begin(call, now)) is not None:
@@ -257,12 +280,12 @@ class IngressCore(ExecutorUpdates):
         if continued:
             to = Destination.of_dag_call(call, dispatched[0])
         reply = self._send(dispatched, now, to, continued)
-        return self._accept_later(peer, reply) if call.reply_to else reply
+        return self.replies.accept_later(peer, reply) if call.reply_to else reply
 
     def on_queued_call(self, body: bytes, now: float) -> None:
         """A one-shot call on a port without replies."""
         call = parse(cb.FunctionCall, body)
-        if not self._knows_dags or not self._knows_executors:
+        if not self.knows_dags or not self.knows_executors:
             self._defer(ports.CALL_QUEUE, body, None, now)
             return
         self.counts["queued_calls"] += 1
@@ -277,7 +300,7 @@ class IngressCore(ExecutorUpdates):
 
     def on_continuation(self, body: bytes, now: float) -> None:
         continuation = parse(cb.Continuation, body)
-        if not self._knows_dags or not self._knows_executors:
+        if not self.knows_dags or not self.knows_executors:
             self._defer(ports.CONTINUATION, body, None, now)
             return
         self.counts["continuations"] += 1
@@ -310,7 +333,7 @@ class IngressCore(ExecutorUpdates):
         was still queued."""
         if cancel.locations:  # the reader of a stream knows its executor
             ip, _, tid = cancel.locations[0].rpartition(":")
-            known = self._table.executors.get((ip, int(tid[:9]))) if tid.isdecimal() else None
+            known = self.table.executors.get((ip, int(tid[:9]))) if tid.isdecimal() else None
             if known is not None and known.is_ours:
                 self.out.put(known.address, CALL, cancel.SerializeToString())
             return cb.GenericResponse().SerializeToString()
@@ -323,7 +346,7 @@ class IngressCore(ExecutorUpdates):
         if cancel.cancel in (cb.RUNNING, cb.STREAM) and (not waiting or is_program(cancel.id)):
             self._once.cancelled(cancel.id)
             message = cancel.SerializeToString()  # to all executors, because any of them may have the call
-            for executor in self._table.executors.values():
+            for executor in self.table.executors.values():
                 if executor.is_ours:
                     self.out.put(executor.address, CALL, message)
         return cb.GenericResponse(success=bool(waiting)).SerializeToString()
@@ -354,7 +377,7 @@ class IngressCore(ExecutorUpdates):
         """Send a call's messages, which are none if it waits. Return the reply to the caller."""
         response_id, sends = dispatched
         if sends:
-            self._sent += 1
+            self.sent += 1
             executors = tuple({executor.address for executor, _, _ in sends})
             self._unlogged.append((now, executors, tuple(to), continued))
             if self._debug:
@@ -385,7 +408,7 @@ class IngressCore(ExecutorUpdates):
             self.save_calls()
             for number in done:
                 self._waiting_file.remove(number)
-            self.out.flush(now)
+            self.executors.flush(now)
 
     def save_calls(self) -> None:
         """Write the new calls to the files. This comes before their replies."""
@@ -398,33 +421,10 @@ class IngressCore(ExecutorUpdates):
                 for call in unsaved:
                     self._waiting_file.add(call.number, call)
             except OSError as error:
-                self._warnings.add("calls that wait are lost if the scheduler ends now", error)
+                self.counts.warn("calls that wait are lost if the scheduler ends now", error)
             unsaved.clear()
 
-    def _accept_later(self, peer: Peer, reply: AnyReply) -> AnyReply | None:
-        """Return the reply, or None if the caller numbers its requests: it gets one reply for many of
-        them."""
-        socket, envelope, _ = peer
-        if len(envelope[1]) != len(ACCEPTED):
-            return reply
-        self._accepted.setdefault((socket, envelope[0]), []).append(envelope[1])
-        return None
-
-    def reply_to_accepted(self) -> None:
-        """Send each caller one reply with the numbers of its accepted requests."""
-        self._partly_refused = [each for each in self._partly_refused if self._reply(*each) is False]
-        requests, self._accepted = self._accepted, {}
-        for (socket, caller), numbers in requests.items():
-            if self._reply((socket, [caller, ACCEPTED, b""], False), Reply(b"".join(numbers))) is False:
-                self._accepted[socket, caller] = numbers  # the caller is busy
-
     # --- refused and failed calls ---
-
-    def _answer(self, peer: Peer, reply: Reply) -> None:
-        """Send a reply that took longer."""
-        if reply.reason:
-            count_refusal(self.counts, reply)
-        self._reply(peer, reply)
 
     def _fail_pushed(self, port: int, body: bytes, error: RaySchedError) -> None:
         """Push ports have no reply, so a refusal becomes the call's result."""
@@ -441,34 +441,13 @@ class IngressCore(ExecutorUpdates):
         destination = Destination(*to)
         code = cb.GenericResponse.FromString(refusal(error).body).error
         if destination.is_stored:
-            self._lost.not_sent(destination, str(error), code)
+            self.lost.not_sent(destination, str(error), code)
             return True
         cancelled = isinstance(error, CallCancelledError)
         value = failure(str(error), code, cause=RemoteError.CANCELLED if cancelled else RemoteError.RAISED)
         if destination.reply_to:
             return self.out.push(destination.reply_to, destination.call_id.encode(), value)
         return self.out.push(destination.address, value)
-
-    def _on_unsent(self, kind: str, message: bytes) -> None:
-        """The sender dropped a message. Only calls and schedules have a caller who waits."""
-        if kind == CALL:
-            call = cb.FunctionCall.FromString(message)
-            if not call.name:  # a batch, or a request to cancel
-                for each in call.calls:
-                    self._on_unsent(kind, each)
-                return
-            to = Destination.of_call(call)
-        elif kind == SCHEDULE:
-            to = Destination.of_error(cb.DagSchedule.FromString(message))
-        else:
-            return
-        reason = "its executor took no more messages; it may have run"
-        self._lost.not_sent(to, reason, cb.NO_RESOURCES)
-
-    def drop(self, what: str, why: object) -> None:
-        """Count a message that is ignored, and log it, but not each time."""
-        self.counts[f"dropped_{what}"] += 1
-        self._warnings.add(f"dropped a message ({what})", why)
 
     # --- after a start: until executors and DAGs are known ---
 
@@ -483,15 +462,15 @@ class IngressCore(ExecutorUpdates):
             if peer is None:
                 self._fail_pushed(port, body, error)
             else:
-                self._answer(peer, refusal(error))
+                self.replies.answer(peer, refusal(error))
 
     def learn(self, update: Update, now: float) -> None:
         """Apply the Scheduler's changes of DAGs and functions."""
         outcome = self._updates.take(update)
         if outcome is UpdateOutcome.GAP:
-            self._knows_dags = False
+            self.knows_dags = False
             self.synced.clear()
-            self._request_state(now)
+            self._outside.request_state(now)
         if outcome is not UpdateOutcome.APPLIED:
             return
         if update.is_snapshot:
@@ -499,16 +478,16 @@ class IngressCore(ExecutorUpdates):
         for name, dag in update.dags.items():
             if dag is None:
                 self._plans.pop(name, None)
-                self._arrivals.forget_dag(name)
+                self.arrivals.forget_dag(name)
             else:
                 self._plans[name] = plan_of(parse(cb.Dag, dag))
         self._dispatcher.function_kinds = update.kinds
         for pin in update.pins:
-            self._table.pinned(pin.address, pin.function, now)
+            self.table.pinned(pin.address, pin.function, now)
         for name, registered_us in update.functions.items():
             self._dispatcher.messages.set_code(name, registered_us)
         if update.is_snapshot:
-            self._knows_dags = True
+            self.knows_dags = True
             self._start_if_synced(now)
 
     def on_registered(self, function: str) -> None:
@@ -520,13 +499,13 @@ class IngressCore(ExecutorUpdates):
         """Start with the executors that the Policy knows."""
         executors, cached_keys = known
         # The Policy does not know when they reported last.
-        self._table.restore([(status, now) for status, _ in executors])
-        self.set_cached_keys(cached_keys)
-        self._knows_executors = True
+        self.table.restore([(status, now) for status, _ in executors])
+        self.executors.set_cached_keys(cached_keys)
+        self.knows_executors = True
         self._start_if_synced(now)
 
     def _start_if_synced(self, now: float) -> None:
-        if not (self._knows_dags and self._knows_executors) or self.synced.is_set():
+        if not (self.knows_dags and self.knows_executors) or self.synced.is_set():
             return
         self.synced.set()
         self._dispatcher.restore(self._unsent.values(), now)
@@ -539,14 +518,26 @@ class IngressCore(ExecutorUpdates):
                 if peer is None:
                     pushed[port](body, now)
                 elif (reply := requests[port](body, peer, now)) is not None:
-                    self._reply(peer, reply if isinstance(reply, Reply) else Reply(reply))
+                    self._outside.reply(peer, reply if isinstance(reply, Reply) else Reply(reply))
             except RaySchedError as error:
                 if peer is None:
-                    self.drop(f"port_{port}", error)
+                    self.counts.drop(f"port_{port}", error)
                 else:
-                    self._answer(peer, refusal(error))
+                    self.replies.answer(peer, refusal(error))
 
     # --- reports ---
+
+    def status(self, now: float) -> dict[str, Any]:
+        waiting = self._dispatcher.waiting
+        oldest_at = waiting.oldest_at()
+        return {
+            "dags": len(self._plans),
+            "waiting_calls": waiting.count,
+            "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
+            "calls_by_function": self.executors.call_counts.by_function(waiting),
+            "waiting_by_program": dict(Counter(program_of(call.to[0]) for call in waiting)),
+            "program_names": dict(self.programs.names),
+        }
 
     def is_waiting(self, call_id: str) -> bool:
         return self._dispatcher.waiting.has(call_id)
@@ -562,5 +553,5 @@ class IngressCore(ExecutorUpdates):
     def why(self, name: str, now: float) -> ActorTrace:
         policy = self._config.policy.name
         return call_reports.trace(
-            name, self._dispatcher, self._requests, policy, self._table, self._supply, now
+            name, self._dispatcher, self.requests, policy, self.table, self._supply, now
         )

@@ -3,7 +3,7 @@
 One thread owns the sockets, the table of executors and the queue. Other threads only put functions into its
 mailbox.
 
-- Calls are handled here (`IngressCore`).
+- Calls are handled here (`CallHandler`).
 - Other requests are forwarded to the Scheduler, and their replies come later.
 - Statuses and answers to pins are applied here, and forwarded to the Policy.
 """
@@ -15,8 +15,7 @@ import logging
 import random
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -30,7 +29,7 @@ from ray_sched.cluster.runtime_folder import runtime_file
 from ray_sched.config import Config
 from ray_sched.core.destination import SHARED_VALUES
 from ray_sched.core.lost_calls import Check, SuspectCall
-from ray_sched.core.programs import Program, program_of
+from ray_sched.core.programs import Program
 from ray_sched.core.updates import Update
 from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.errors import RaySchedError
@@ -38,11 +37,12 @@ from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.connections import Connections
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
-from ray_sched.ingress.handler import IngressCore
+from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.lost_call_errors import LostCallChecks
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
     AnyReply,
+    Counts,
     Handlers,
     Limit,
     Peer,
@@ -80,13 +80,14 @@ SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_smal
 PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
 
 
-class IngressLoop(IngressCore):
+class IngressLoop:
     def __init__(self, config: Config, on_failure: Callable[[], None]) -> None:
         """Bind all ports. Raises PortTakenError, ConfigError.
 
         `on_failure` is called if the loop ends without `stop`.
         """
-        super().__init__(config)
+        self._config = config
+        self.counts = Counts()
         self._on_failure = on_failure
         self.mailbox: Mailbox[Callable[[float], None]] = Mailbox()
 
@@ -106,39 +107,37 @@ class IngressLoop(IngressCore):
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._keys = Keys.of_group(config.security.curve)
         self._authenticator = Authenticator(self._context, self._keys)
-        self.out = ExecutorSender(
-            self._context,
-            config.ports,
-            self._on_unsendable,
-            self.drop,
-            self._on_unsent,
-            self._keys,
-            self._on_full,
-            self._on_room,
-        )
-        self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.drop)
+        self.out = ExecutorSender(self._context, config.ports, self.counts.drop, self._keys)
+        self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
+        self._lost_call_checks = LostCallChecks(config, self._scheduler, self._on_checked)
+        self._handlers: Handlers = {}
+        sockets: list[tuple[ports.Port, AnySocket]] = []
+        try:
+            sockets += self._bind()
+            now = time.monotonic()
+            self._files = Files(  # they belong to the process that has the ports
+                CallLog(runtime_file(config, "calls"), config.constants.call_log_bytes, now),
+                PendingRecords(runtime_file(config, "waiting"), WaitingCall),
+                PendingRecords(runtime_file(config, "programs"), Program),
+            )
+            self.calls = calls = CallHandler(
+                config, self, self._files, self.out, self._events, self.counts, random.SystemRandom(), now
+            )
+        except BaseException:
+            self._close(socket for _, socket in sockets)
+            raise
+        self.executors = calls.executors
         self._forwarding = RequestForwarding(
             config.constants.request_timeout_s,
             self._scheduler,
             self.mailbox,
             self.counts,
-            self._answer,
-            self._requests,
-            self.on_registered,
+            calls.replies.answer,
+            calls.requests,
+            calls.on_registered,
         )
-        self._lost_call_checks = LostCallChecks(config, self._scheduler, self._on_checked)
-        self._handlers: Handlers = {}
-        try:
-            self._bind()
-            # The files belong to the process that has the ports.
-            now = time.monotonic()
-            call_log = CallLog(runtime_file(config, "calls"), config.constants.call_log_bytes, now)
-            waiting = PendingRecords(runtime_file(config, "waiting"), WaitingCall)
-            self._programs_file = PendingRecords(runtime_file(config, "programs"), Program)
-            self.open(call_log, waiting, self._programs_file, random.SystemRandom(), now)
-        except BaseException:
-            self._close()
-            raise
+        for port, socket in sockets:
+            (self._serve if port.has_replies else self._listen)(port.number, socket)
         self._readiness = Readiness(self._handlers, self.mailbox.fd)
         self._thread = threading.Thread(target=self._run, name="ingress-loop", daemon=True)
 
@@ -149,7 +148,7 @@ class IngressLoop(IngressCore):
         """Stop the loop, and return when its ports are free. Any thread may call it."""
 
         def end(now: float) -> None:
-            self.refuse_waiting()
+            self.calls.refuse_waiting()
             self._stopping.set()
 
         self.mailbox.put(end)
@@ -158,28 +157,21 @@ class IngressLoop(IngressCore):
         self._worker.close()
         self._gossip_worker.close()
         self._lost_call_checks.close()
-        self._call_log.close()
-        self._waiting_file.close(forget=True)
-        self._programs_file.close(forget=True)
+        self._files.sent.close()
+        self._files.waiting.close(forget=True)
+        self._files.programs.close(forget=True)
 
     def is_running(self) -> bool:
         return self._thread.is_alive()
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the Ingress's part of `ray-sched status`."""
-        waiting = self._dispatcher.waiting
-        oldest_at = waiting.oldest_at()
         return {
             "counts": dict(self.counts),
-            "executors": self.describe_executors(now),
-            "dags": len(self._plans),
+            "executors": self.executors.describe_executors(now),
             "waiting_requests": len(self._forwarding),
-            "waiting_calls": self.waiting_calls,
-            "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
             "held_messages": self.out.held,
-            "calls_by_function": self._call_counts.by_function(waiting),
-            "waiting_by_program": dict(Counter(program_of(call.to[0]) for call in waiting)),
-            "program_names": dict(self._programs.names),
+            **self.calls.status(now),
         }
 
     def samples(self) -> Iterator[Sample]:
@@ -195,28 +187,23 @@ class IngressLoop(IngressCore):
         yield from self._turns.samples()
         yield from self._forwarding.took.samples()
         yield Sample("waiting_requests", len(self._forwarding))
-        yield Sample("waiting_calls", self.waiting_calls)
+        yield Sample("waiting_calls", self.calls.waiting_calls)
 
     # --- the loop ---
 
-    def _bind(self) -> None:
-        for each in ports.SCHEDULER:
-            if each.has_replies:
-                self._serve(each.number, self._bound(zmq.ROUTER, each))
-            else:
-                self._listen(each.number, self._bound(zmq.PULL, each))
-        if self._keys is None:
-            with contextlib.suppress(OSError):  # without shared memory, everything comes over ZeroMQ
-                for port in (ports.FUNCTION_CALL, ports.DAG_CALL):
-                    self._serve(port, LocalSocket(ports.tcp(self._config.address, port)))
-                self._listen(ports.STATUS, LocalSocket(ports.tcp(self._config.address, ports.STATUS)))
+    def _bind(self) -> Iterator[tuple[ports.Port, AnySocket]]:
+        for port in ports.SCHEDULER:
+            yield port, self._bound(zmq.ROUTER if port.has_replies else zmq.PULL, port)
+            if self._keys is None and port.number in (ports.FUNCTION_CALL, ports.DAG_CALL, ports.STATUS):
+                with contextlib.suppress(OSError):  # without shared memory, everything comes over ZeroMQ
+                    yield port, LocalSocket(ports.tcp(self._config.address, port.number))
 
     def _serve(self, port: int, socket: AnySocket) -> None:
         """Handle the requests of a port."""
         handlers: dict[int, Callable[[bytes, Peer, float], AnyReply | None]] = {
             ports.CONNECT: self._on_connect,
-            ports.FUNCTION_CALL: self.on_call,
-            ports.DAG_CALL: self.on_dag_call,
+            ports.FUNCTION_CALL: self.calls.on_call,
+            ports.DAG_CALL: self.calls.on_dag_call,
         }
         if not isinstance(socket, LocalSocket):
             socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
@@ -228,19 +215,21 @@ class IngressLoop(IngressCore):
             self._handlers[self._connections.events] = self._on_connections_closed
             receive = self._connections.receive_request
         self._handlers[socket] = request_handler(
-            handle, self._limit(port), self.counts, self.drop, self.save_calls, receive
+            handle, self._limit(port), self.counts, self.counts.drop, self.calls.save_calls, receive
         )
 
     def _listen(self, port: int, socket: AnySocket) -> None:
         """Handle the messages that are pushed to a port."""
         handlers: dict[int, Callable[[bytes, float], None]] = {
-            ports.CALL_QUEUE: self.on_queued_call,
-            ports.STATUS: self.on_status,
+            ports.CALL_QUEUE: self.calls.on_queued_call,
+            ports.STATUS: self.executors.on_status,
             ports.SCHEDULER_UPDATE: self._on_scheduler_update,
-            ports.PIN_ACCEPT: self.on_pin_accept,
-            ports.CONTINUATION: self.on_continuation,
+            ports.PIN_ACCEPT: self.executors.on_pin_accept,
+            ports.CONTINUATION: self.calls.on_continuation,
         }
-        self._handlers[socket] = push_handler(port, handlers[port], self._limit(port), self.counts, self.drop)
+        self._handlers[socket] = push_handler(
+            port, handlers[port], self._limit(port), self.counts, self.counts.drop
+        )
 
     def _bound(self, kind: int, port: ports.Port) -> zmq.Socket[bytes]:
         return bind(
@@ -262,7 +251,7 @@ class IngressLoop(IngressCore):
     def _run(self) -> None:
         next_sweep = next_tick = next_flush = 0.0
         measured_calls, measured = 0, metrics_enabled(self._config)
-        readiness, waiting = self._readiness, self._dispatcher.waiting
+        readiness = self._readiness
         try:
             while not self._stopping.is_set():
                 sockets, woken = readiness.wait(POLL_S if self._is_busy() else IDLE_POLL_S)
@@ -271,28 +260,30 @@ class IngressLoop(IngressCore):
                     for act in self.mailbox.take():
                         act(now)
                 if woken or self.out.is_due:
-                    self.out.flush(now)
+                    self.executors.flush(now)
                 for socket in sockets:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
-                    self.save_calls()
-                    self.out.flush(now)
-                if self.cancelled:
-                    self.fail_cancelled(now)
-                if waiting.count:
-                    self.send_waiting(now)
-                if measured and self._sent != measured_calls:  # read the clock once for all calls of a turn
-                    self._turns.observe(time.monotonic() - now, self._sent - measured_calls)
-                    measured_calls = self._sent
+                    self.calls.save_calls()
+                    self.executors.flush(now)
+                if self.calls.cancelled:
+                    self.calls.fail_cancelled(now)
+                if self.calls.waiting_calls:
+                    self.calls.send_waiting(now)
+                if (
+                    measured and self.calls.sent != measured_calls
+                ):  # read the clock once for all calls of a turn
+                    self._turns.observe(time.monotonic() - now, self.calls.sent - measured_calls)
+                    measured_calls = self.calls.sent
                 self._events.flush_if_due(now)
                 if now >= next_sweep:
                     self._forwarding.sweep(now)
-                    self.refuse_deferred(now)
-                    self.reply_to_accepted()
+                    self.calls.refuse_deferred(now)
+                    self.calls.replies.flush()
                     readiness.check_all()  # in case a signal was missed
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:
-                    self.tick(now)
+                    self.calls.tick(now)
                     next_tick = now + self._config.constants.heartbeat_s
                 if now >= next_flush:
                     self._flush_statistics()
@@ -305,24 +296,15 @@ class IngressLoop(IngressCore):
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
-            self._close()
+            self._close(self._handlers)
 
     def _is_busy(self) -> bool:
         """Return whether something is due soon, even if no messages come."""
-        return bool(
-            self._accepted
-            or self._partly_refused
-            or self._deferred
-            or self.cancelled
-            or self._dispatcher.waiting.count
-            or len(self._forwarding)
-            or self._events.is_due
-            or self.out.is_due
-        )
+        return bool(self.calls.is_due or len(self._forwarding) or self._events.is_due or self.out.is_due)
 
-    def _close(self) -> None:
+    def _close(self, sockets: Iterable[AnySocket]) -> None:
         """Free the ports."""
-        for socket in self._handlers:
+        for socket in sockets:
             if isinstance(socket, LocalSocket):
                 socket.close()
         self._authenticator.close()
@@ -336,68 +318,68 @@ class IngressLoop(IngressCore):
         if body.startswith(PROGRAM):
             self._on_connections_closed(self._connections.events, now)  # the number may be in use again
             id, address, name = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
-            self._programs.reported(id, address, name, self._connections.latest, now)
+            self.calls.programs.reported(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
-            self._programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
+            self.calls.programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
         if body == WANTS_REASON:
             socket, envelope, _ = peer
-            config, executors = self._config, self._table.executors.values()
+            config, executors = self._config, self.calls.table.executors.values()
             # A group without executors may wait for original ones.
             is_ours = all(e.is_ours for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
             about = f"{self._versions} {ONLY_OURS}" if is_ours else self._versions
-            self._reply((socket, envelope, True), reply._replace(reason=about))
+            self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply
 
     def _on_connections_closed(self, events: AnySocket, now: float) -> bool:
         for connection in self._connections.closed():
-            self._programs.closed(connection, now)
+            self.calls.programs.closed(connection, now)
         return False
 
-    def _reply(self, peer: Peer, reply: Reply) -> bool:
-        self.save_calls()
-        is_sent = reply_to(peer, reply, self.drop)
+    def reply(self, peer: Peer, reply: Reply) -> bool:
+        self.calls.save_calls()
+        is_sent = reply_to(peer, reply, self.counts.drop)
         self._readiness.check(peer[0])
         return is_sent
 
     def _on_scheduler_update(self, body: bytes, now: float) -> None:
         parse(internal_pb2.SchedulerStatus, body)
         if not self._gossip_worker.notify(self._gossip, "on_update", body):
-            self.drop("scheduler_update", "other schedulers send more than Gossip can handle")
+            self.counts.drop("scheduler_update", "other schedulers send more than Gossip can handle")
 
     # --- other actors ---
 
-    def _request_state(self, now: float) -> None:
+    def request_state(self, now: float) -> None:
         if now - self._state_requested_at < self._config.constants.heartbeat_s / 2:
             return
         self._state_requested_at = now
 
         def got_dags(update: Update | None, error: BaseException | None) -> None:
             if update is not None:
-                self.mailbox.put(lambda now: self.learn(update, now))
+                self.mailbox.put(lambda now: self.calls.learn(update, now))
 
         def got_executors(known: Known | None, error: BaseException | None) -> None:
             if known is not None:
-                self.mailbox.put(lambda now: self.learn_executors(known, now))
+                self.mailbox.put(lambda now: self.calls.learn_executors(known, now))
 
-        if not self._knows_dags:
+        if not self.calls.knows_dags:
             self._worker.ask(self._scheduler, "whole_update", (), got_dags)
-        if not self._knows_executors:
+        if not self.calls.knows_executors:
             self._worker.ask(self._policy, "known", (), got_executors)
 
-    def _check_calls(self, check: Check) -> None:
-        self._lost_call_checks.start(check, self._table.executors)
+    def check_calls(self, check: Check) -> None:
+        self._lost_call_checks.start(check, self.calls.table.executors)
 
-    def _check_programs(self, missing: Sequence[Program]) -> None:
+    def check_programs(self, missing: Sequence[Program]) -> None:
         def check() -> None:
             for program in missing:
                 if refuses(program.address):
-                    self.mailbox.put(partial(self._programs.refused, program.id))
+                    self.mailbox.put(partial(self.calls.programs.refused, program.id))
 
         threading.Thread(target=check, name="programs", daemon=True).start()
 
-    def _remove_shared(self, program: str) -> None:
+    def remove_shared(self, program: str) -> None:
         def remove() -> None:
             with (
                 contextlib.suppress(RaySchedError),
@@ -408,9 +390,9 @@ class IngressLoop(IngressCore):
         threading.Thread(target=remove, name="shared-values", daemon=True).start()
 
     def _on_checked(self, succeeded: bool, still_open: Sequence[SuspectCall]) -> None:
-        self.mailbox.put(lambda now: self._lost.checked(succeeded, still_open, now))
+        self.mailbox.put(lambda now: self.calls.lost.checked(succeeded, still_open, now))
 
     def _flush_statistics(self) -> None:
-        batch = self._arrivals.take()
+        batch = self.calls.arrivals.take()
         if batch is not None:
             self._worker.notify(self._stats, "record", batch)

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
 from ray_sched.wire.local import AnySocket, LocalSocket
@@ -43,6 +44,19 @@ Peer = tuple[AnySocket, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
 AnyReply = Reply | bytes
 """Bytes if there is no reason: making a named tuple takes longer, and each request needs a reply."""
+
+
+class Counts(Counter[str]):
+    """What the Ingress has done since its start."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.warn = RateLimitedWarnings(log).add
+
+    def drop(self, what: str, why: object) -> None:
+        """Count a message that is ignored, and log it, but not each time."""
+        self[f"dropped_{what}"] += 1
+        self.warn(f"dropped a message ({what})", why)
 
 
 class Limit(NamedTuple):

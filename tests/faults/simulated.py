@@ -36,7 +36,8 @@ from ray_sched.core.updates import Update
 from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.call_log import CallLog
-from ray_sched.ingress.handler import IngressCore
+from ray_sched.ingress.handler import CallHandler, Files
+from ray_sched.ingress.request_ports import Counts
 from ray_sched.record_file import PendingRecords
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -295,31 +296,32 @@ class Executor(Process):
             return
         message, ingress = status.SerializeToString(), self.world.ingress
         delay_s = self.world.arrives((self.address, "status"))
-        self.world.after(delay_s, lambda: ingress.do(lambda: ingress.core.on_status(message, self.world.now)))
+        self.world.after(
+            delay_s, lambda: ingress.do(lambda: ingress.core.executors.on_status(message, self.world.now))
+        )
 
 
-class Core(IngressCore):
+class Core(CallHandler):
     """Does without sockets, threads and other actors what `IngressLoop` does with them."""
 
     def __init__(self, world: World, folder: Path, config: Config = CONFIG, events: Any = None) -> None:
-        super().__init__(config)
         self._world = world
-        self.out: Any = Sender(world)
-        self._events: Any = events or Ignore()  # the Policy is not needed, because nothing is pinned
+        events = events or Ignore()  # the Policy is not needed, because nothing is pinned
         call_log = CallLog(folder / "calls", config.constants.call_log_bytes, world.now)
         waiting = PendingRecords(folder / "waiting", WaitingCall)
-        self.open(call_log, waiting, PendingRecords(folder / "programs", Program), world.rng, world.now)
+        files = Files(call_log, waiting, PendingRecords(folder / "programs", Program))
+        super().__init__(config, self, files, Sender(world), events, Counts(), world.rng, world.now)
 
-    def _reply(self, peer: Any, reply: Reply) -> None:
+    def reply(self, peer: Any, reply: Reply) -> None:
         self.save_calls()
         peer[0](reply.body)
 
-    def _request_state(self, now: float) -> None:
+    def request_state(self, now: float) -> None:
         dags = {dag.name: dag.SerializeToString() for dag in DAGS}
         self._world.ingress.after(0.2, lambda: self.learn(Update(1, 0, True, dags), self._world.now))
         self._world.ingress.after(0.4, lambda: self.learn_executors(([], {}), self._world.now))
 
-    def _check_calls(self, check: Check) -> None:
+    def check_calls(self, check: Check) -> None:
         """The executors answer at once."""
         executors = self._world.executors
         open_calls = [e.execution.open_calls(e.journal.all()) for e in executors if e.up]
@@ -327,7 +329,7 @@ class Core(IngressCore):
         verdict = judge(check.suspects(), OpenCallReports(open_calls, unknown=restarting))
         for call in verdict.lost:
             self._world.store(call.to.key, "error")
-        self._lost.checked(True, verdict.open, self._world.now)
+        self.lost.checked(True, verdict.open, self._world.now)
 
 
 class Ignore:
@@ -340,6 +342,9 @@ class Ignore:
 class Sender(Ignore):
     def __init__(self, world: World) -> None:
         self._world = world
+
+    def flush(self, now: float) -> list[Any]:
+        return []
 
     def put_calls(self, sends: Any) -> None:
         ingress = self._world.ingress

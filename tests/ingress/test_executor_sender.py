@@ -13,7 +13,7 @@ from ray_sched.cluster.actor_process import raise_file_limit
 from ray_sched.core.call_messages import SCHEDULE, TRIGGER
 from ray_sched.core.executor import Address, Executor
 from ray_sched.ingress import executor_sender
-from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender
+from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, Outcome
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
 from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, PushSockets, make_room
@@ -36,20 +36,24 @@ class Sender:
         self.unsent: list[tuple[str, bytes]] = []
         self.full: list[Address] = []
         self.have_room: list[Address] = []
-        self.out = ExecutorSender(
-            self.context,
-            CLASSIC,
-            self.unsendable.append,
-            lambda what, why: self.dropped.update([what]),
-            lambda kind, message: self.unsent.append((kind, message)),
-            on_full=self.full.append,
-            on_room=self.have_room.append,
-        )
+        self.out = ExecutorSender(self.context, CLASSIC, lambda what, why: self.dropped.update([what]))
+
+    def flush(self, now: float) -> None:
+        executors = {
+            Outcome.FULL: self.full,
+            Outcome.ROOM: self.have_room,
+            Outcome.UNSENDABLE: self.unsendable,
+        }
+        for outcome, address, kind, message in self.out.flush(now):
+            if outcome is Outcome.DROPPED:
+                self.unsent.append((kind, message))
+            else:
+                executors[outcome].append(address)
 
     def send(self, *messages: bytes, to: Address = FULL, kind: str = "schedule", now: float = 100.0) -> None:
         for message in messages:
             self.out.put(to, kind, message)
-        self.out.flush(now)
+        self.flush(now)
 
     def fill(self, now: float = 100.0, to: Address = FULL, more: int = 3) -> list[bytes]:
         """Send as many messages as the socket takes, and some more, which are held."""
@@ -90,7 +94,7 @@ def test_messages_are_sent_in_order_at_the_end_of_a_turn(sender: Sender) -> None
         sender.out.put_calls([(executors[0], TRIGGER, body), (executors[0], SCHEDULE, body)])
         sender.out.put((HOST, 1), "schedule", body)
     assert not sockets["schedule", 0].poll(50), "nothing is sent before the flush"
-    sender.out.flush(1.0)
+    sender.flush(1.0)
     for address in (("schedule", 0), ("trigger", 0), ("schedule", 1)):
         assert received(sockets[address], 50) == bodies
         assert not sockets[address].poll(10)
@@ -107,10 +111,10 @@ def test_messages_are_held_while_a_socket_is_full(sender: Sender) -> None:
     pins, schedules, triggers = (sender.executor(kind, 5) for kind in ("pin", "schedule", "trigger"))
     assert pins.recv() == b"has room"
     arrived = received(schedules, HIGH_WATER_MARK)
-    sender.out.flush(100.0 + RETRY_S / 2)
+    sender.flush(100.0 + RETRY_S / 2)
     assert (sender.have_room, sender.out.held) == ([], 5)
     assert not schedules.poll(50) and not triggers.poll(0)
-    sender.out.flush(100.0 + RETRY_S)
+    sender.flush(100.0 + RETRY_S)
     assert (sender.full, sender.have_room, sender.out.held) == ([FULL], [FULL], 0)
     assert arrived + received(schedules, 4) == [*messages, b"last"]
     assert triggers.recv() == b"after its schedule"
@@ -127,15 +131,15 @@ def test_messages_that_are_held_too_long_are_dropped(sender: Sender) -> None:
     messages = sender.fill()
     sender.send(b"later", now=102.0)
     sender.send(b"trigger", kind="trigger", now=102.0)
-    sender.out.flush(100.1 + HOLD_S)
+    sender.flush(100.1 + HOLD_S)
     assert sender.unsent == [("schedule", message) for message in messages[-3:]]
     assert (sender.out.held, sender.have_room) == (2, [])
-    sender.out.flush(102.1 + HOLD_S)
+    sender.flush(102.1 + HOLD_S)
     assert sender.unsent[3:] == [("schedule", b"later"), ("trigger", b"trigger")]
     assert (sender.out.held, sender.dropped) == (0, {"send": 5})
     assert sender.have_room == [], "nothing is held, but the socket is still full"
     received(sender.executor("schedule", 5), HIGH_WATER_MARK)
-    sender.out.flush(110.0)
+    sender.flush(110.0)
     assert (sender.full, sender.have_room) == ([FULL], [FULL])
 
 
@@ -159,7 +163,7 @@ def test_full_executors_take_turns(sender: Sender, monkeypatch: pytest.MonkeyPat
     for socket in sockets:
         received(socket, HIGH_WATER_MARK)
     for number in (1, 2):
-        sender.out.flush(100.0 + number)
+        sender.flush(100.0 + number)
         assert sender.have_room == addresses[:number]
     assert [socket.recv() for socket in sockets] == [b"%d" % HIGH_WATER_MARK] * 2
 
@@ -168,12 +172,12 @@ def test_an_unpin_does_not_reach_the_successor_of_its_executor(sender: Sender) -
     """It would end an executor of the original Cloudburst, right after its new pin."""
     sender.out.unpin(FULL, b"for the old one", 100.0)
     for seconds, is_due in ((0.0, True), (UNPIN_S, False)):
-        sender.out.flush(100.0 + seconds)
+        sender.flush(100.0 + seconds)
         assert sender.out.is_due == is_due
     unpins = sender.executor("unpin", 5)
     sender.out.unpin(FULL, b"for the new one", 110.0)
     while sender.out.is_due:
-        sender.out.flush(110.0)
+        sender.flush(110.0)
     assert unpins.recv() == b"for the new one"
 
 
@@ -187,10 +191,10 @@ def test_messages_for_an_executor_that_left_are_dropped(sender: Sender, linger_m
     messages = sender.fill()
     sender.out.put(FULL, "trigger", b"of this turn")
     sender.out.give_up(FULL, linger_ms)
+    assert sender.out.held == 0
+    sender.flush(101.0)
     held = [("schedule", message) for message in messages[-3:]]
     assert sender.unsent == (held if linger_ms else [*held, ("trigger", b"of this turn")])
-    assert sender.out.held == 0
-    sender.out.flush(101.0)
     assert sender.have_room == []
 
 

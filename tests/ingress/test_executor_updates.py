@@ -33,12 +33,12 @@ class Ingress(Core):
         super().__init__(World(1, folder), folder, CONFIG.replace(**config), self.events)
         self.ended: list[Address] = []
         self.cut: list[tuple[Address, int]] = []
-        self._lost.executor_ended = lambda address, now: self.ended.append(address)  # type: ignore[method-assign]
-        self._lost.reconnected = lambda address, times, now: self.cut.append((address, times))  # type: ignore[method-assign]
+        self.lost.executor_ended = lambda address, now: self.ended.append(address)  # type: ignore[method-assign]
+        self.lost.reconnected = lambda address, times, now: self.cut.append((address, times))  # type: ignore[method-assign]
 
     def report(self, now: float = 1000.0, **fields: Any) -> None:
         fields = {"ip": A[0], "running": True, **fields}
-        self.on_status(internal_pb2.ThreadStatus(**fields).SerializeToString(), now)
+        self.executors.on_status(internal_pb2.ThreadStatus(**fields).SerializeToString(), now)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_statuses_with_invalid_addresses_are_refused(ingress: Ingress) -> None:
     for tid in (1_000_000, 2**32 - 1):
         with pytest.raises(BadMessageError):
             ingress.report(tid=tid)
-    assert ingress.statuses() == []
+    assert ingress.executors.statuses() == []
 
 
 def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
@@ -73,13 +73,13 @@ def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
 def test_the_utilization_is_between_0_and_1(ingress: Ingress, reported: float, taken: float) -> None:
     for _ in range(2):
         ingress.report(utilization=reported)
-        ((status, _),) = ingress.statuses()
+        ((status, _),) = ingress.executors.statuses()
         assert status.utilization == taken
 
 
 def test_functions_with_too_long_names_are_left_out(ingress: Ingress) -> None:
     ingress.report(functions=["f", "n" * (CONFIG.constants.max_name_bytes + 1)])
-    ((status, _),) = ingress.statuses()
+    ((status, _),) = ingress.executors.statuses()
     assert status.functions == ("f",)
 
 
@@ -87,8 +87,8 @@ def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: Ingre
     half = MAX_FUNCTIONS // 2
     for start in (0, half, MAX_FUNCTIONS):
         locations = [(f"f{start + number}", A) for number in range(half)]
-        ingress.merge_locations([*locations, ("\u20ac" * 342, A)], 1000.0)  # a name of 1,026 bytes
-    (executor,) = ingress.describe_executors(1000.0)
+        ingress.executors.merge_locations([*locations, ("\u20ac" * 342, A)], 1000.0)  # a name of 1,026 bytes
+    (executor,) = ingress.executors.describe_executors(1000.0)
     assert set(executor["functions"]) == {f"f{number}" for number in range(MAX_FUNCTIONS)}
 
 
@@ -96,11 +96,11 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
     for _ in range(3):
         ingress.report(functions=["f"])
     assert len(ingress.events.statuses) == 1
-    ingress.send(((*A, "unpin", b"f"),), 1000.0)
+    ingress.executors.send(((*A, "unpin", b"f"),), 1000.0)
     for _ in range(2):  # the first one confirms the unpin
         ingress.report()
     assert len(ingress.events.statuses) == 2
-    ingress.send(((*A, "pin", b""),), 1000.0)
+    ingress.executors.send(((*A, "pin", b""),), 1000.0)
     for _ in range(2):  # the first one may be the answer to the pin
         ingress.report()
     assert len(ingress.events.statuses) == 3
@@ -108,10 +108,10 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
 
 def test_calls_count_as_done_unless_one_is_on_its_way(ingress: Ingress) -> None:
     done: list[tuple[Address, float]] = []
-    ingress._lost.done = lambda address, until: done.append((address, until))  # type: ignore[method-assign]
+    ingress.lost.done = lambda address, until: done.append((address, until))  # type: ignore[method-assign]
     ingress.report(has_load=True)
     ingress.report(has_load=True, done_s=3.0)
-    sent = ingress._table.add_run(ingress._table.executors[A], 1, 1000.0)
+    sent = ingress.table.add_run(ingress.table.executors[A], 1, 1000.0)
     ingress.report(has_load=True, done_s=2.0)
     ingress.report(has_load=True, done_s=1.0, received=[ingress._dispatcher.ingress << 32 | sent])
     assert done == [(A, 997.0), (A, 999.0)]

@@ -24,7 +24,7 @@ def core(tmp_path: Path) -> Core:
     core.learn(Update(1, 0, True), 1000.0)
     core.learn_executors(([], {}), 1000.0)
     status = internal_pb2.ThreadStatus(ip="10.0.0.1", running=True, has_load=True)
-    core.on_status(status.SerializeToString(), 1000.0)
+    core.executors.on_status(status.SerializeToString(), 1000.0)
     return core
 
 
@@ -60,7 +60,7 @@ def test_the_caller_of_many_cancelled_calls_gets_all_errors(tmp_path: Path) -> N
     core.learn(Update(1, 0, True), 1000.0)
     core.learn_executors(([], {}), 1000.0)
     status = internal_pb2.ThreadStatus(ip="10.0.0.1", running=True, has_load=True, open=1)
-    core.on_status(status.SerializeToString(), 1000.0)
+    core.executors.on_status(status.SerializeToString(), 1000.0)
     program, peer = "a" * 16, (None, [b"client", b""], False)
     ids = [f"{program}-{number}" for number in range(600)]
     for id in ids:
@@ -107,12 +107,12 @@ def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(core: C
     def report(received: int) -> None:
         counts = [core._dispatcher.ingress << 32 | received]
         status = internal_pb2.ThreadStatus(ip=executor[0], running=True, has_load=True, received=counts)
-        core.on_status(status.SerializeToString(), 1002.0)
+        core.executors.on_status(status.SerializeToString(), 1002.0)
 
     call("first")
-    assert not core.retire(executor), "the call may still be on its way"
+    assert not core.executors.retire(executor), "the call may still be on its way"
     report(received=1)
-    assert core.retire(executor)
+    assert core.executors.retire(executor)
     report(received=1)  # sent before it heard that it shall leave
     call("second")
     assert core.waiting_calls == 1

@@ -47,10 +47,10 @@ class Setting:
     def begin(self) -> None:
         """Let the loop know one executor, which holds f, and the DAG d with f."""
         dags = {"d": dag("d", "f").SerializeToString()}
-        self.in_loop(lambda now: self.loop.learn(Update(1, 0, True, dags), now))
+        self.in_loop(lambda now: self.loop.calls.learn(Update(1, 0, True, dags), now))
         known = [(Status(self.host, 0, ("f",)), time.monotonic())], dict[str, list[str]]()
-        self.in_loop(lambda now: self.loop.learn_executors(known, now))
-        assert self.loop.synced.wait(WAIT_S)
+        self.in_loop(lambda now: self.loop.calls.learn_executors(known, now))
+        assert self.loop.calls.synced.wait(WAIT_S)
 
     def in_loop(self, act: Callable[[float], None]) -> None:
         self.loop.mailbox.put(act)
@@ -86,7 +86,7 @@ class Setting:
 
     def send(self, kind: str, message: bytes) -> None:
         """Send a message to the executor, as the Policy does."""
-        self.in_loop(lambda now: self.loop.send(((self.host, 0, kind, message),), now))
+        self.in_loop(lambda now: self.loop.executors.send(((self.host, 0, kind, message),), now))
 
     @contextmanager
     def executor(self, kind: str) -> Iterator[zmq.Socket[bytes]]:
@@ -185,7 +185,7 @@ def test_names_that_are_too_long_are_refused_and_not_remembered(ingress: Setting
     for call in too_long:
         port = ports.FUNCTION_CALL if isinstance(call, cb.FunctionCall) else ports.DAG_CALL
         assert "1025 bytes: the limit is 1024" in ingress.reason(port, call)
-    assert ingress.loop.why(LONG, 0.0).events == ()
+    assert ingress.loop.calls.why(LONG, 0.0).events == ()
 
 
 @pytest.mark.parametrize("address", ["tcp://client.example:6460", "tcp://127.0.0.1:70000", "ipc:///tmp/x"])
@@ -286,7 +286,7 @@ def test_calls_that_wait_end_with_an_error_when_the_group_stops() -> None:
 
 def test_a_snapshot_replaces_all_dags(ingress: Setting) -> None:
     ingress.begin()
-    ingress.in_loop(lambda now: ingress.loop.learn(Update(2, 0, True), now))
+    ingress.in_loop(lambda now: ingress.loop.calls.learn(Update(2, 0, True), now))
     ingress.until(lambda: ingress.reply(ports.DAG_CALL, DAG_CALL).error == cb.NO_SUCH_DAG)
 
 
@@ -302,11 +302,11 @@ def test_messages_for_an_executor_that_left_do_not_reach_its_successor(
     status = internal_pb2.ThreadStatus(ip=HOST, tid=0, running=False).SerializeToString()
 
     def in_one_turn(now: float) -> None:
-        ingress.loop.send(((HOST, 0, "pin", b"just before"),), now)
+        ingress.loop.executors.send(((HOST, 0, "pin", b"just before"),), now)
         if reported_by == "its status":
-            ingress.loop.on_status(status, now)
+            ingress.loop.executors.on_status(status, now)
         else:
-            ingress.loop.died((HOST, 0), False, now)
+            ingress.loop.executors.died((HOST, 0), False, now)
 
     ingress.in_loop(in_one_turn)
     ingress.until(lambda: not ingress.executors())
@@ -327,8 +327,8 @@ def test_an_executor_that_says_goodbye_still_gets_earlier_messages(ingress: Sett
     messages = [b"%d" % number for number in range(100)]
 
     def in_one_turn(now: float) -> None:
-        ingress.loop.send(tuple((HOST, 0, "schedule", message) for message in messages), now)
-        ingress.loop.on_status(status, now)
+        ingress.loop.executors.send(tuple((HOST, 0, "schedule", message) for message in messages), now)
+        ingress.loop.executors.on_status(status, now)
 
     with ingress.executor("schedule") as leaving:
         ingress.send("schedule", b"hello")
