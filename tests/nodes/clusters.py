@@ -94,6 +94,9 @@ class AutoscaledNodes:
                 "type": "fake_multinode",
                 "gcs_address": self.address,
                 "launch_multiple": True,
+                # Otherwise the autoscaler misses nodes that come while it counts, starts too many, and then
+                # removes some that have work.
+                "foreground_node_launch": True,
                 # All nodes share one address. Without this, the autoscaler takes their heartbeats for the
                 # head's, and tries to repair them instead of stopping idle ones.
                 "use_node_id_as_ip": True,
@@ -116,6 +119,7 @@ class AutoscaledNodes:
         }
         file = Path(self._folder.name) / "autoscaling.json"
         file.write_text(json.dumps(config))
+        ray_cluster.use_token()
         self._mark = f"autoscaled-{os.getpid()}-{port}"
         started = subprocess.run(
             [
