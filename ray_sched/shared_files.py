@@ -275,6 +275,18 @@ def _free(spare: str) -> None:
         os.unlink(path)
 
 
+class _Mapping(mmap.mmap):
+    path: str
+
+
+def only_part_of(buffer: memoryview) -> str:
+    """Return the path of the file that has this buffer as its only part; "" if there is none."""
+    owner: Any = buffer
+    while owner is not None and type(owner) is not _Mapping:
+        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)  # of an array
+    return owner.path if owner is not None and len(owner) == ALIGNMENT + buffer.nbytes else ""
+
+
 class Content:
     """The content of a file. Raises FileNotFoundError, and ValueError if the file has another format."""
 
@@ -304,7 +316,8 @@ def _content_of(file: int, path: str) -> memoryview:
         content = bytearray(os.fstat(file).st_size)
         os.preadv(file, [content], 0)
         return memoryview(content)
-    mapped = mmap.mmap(file, 0, access=mmap.ACCESS_COPY)
+    mapped = _Mapping(file, 0, access=mmap.ACCESS_COPY)
+    mapped.path = path
     _mapped.add(mapped)
     return memoryview(mapped)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, TypedDict, 
 
 from ray_sched.client import tracing
 from ray_sched.client.captured import Captured
+from ray_sched.client.closures import Closures
 from ray_sched.client.connection import Connection
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.function_code import build_function
@@ -120,6 +121,7 @@ class Client(StoredValues, concurrent.futures.Executor):
         """Whether the functions of an executor share this client, so that none of them may close it."""
         self._latest_functions = LatestFunctions(self._unnamed)
         """For `submit` and `map`."""
+        self._closures = Closures(self)
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
         self.group: OwnGroup | None = None
@@ -233,6 +235,9 @@ class Client(StoredValues, concurrent.futures.Executor):
             assert client.submit(pow, 2, 10).result() == 1024
             ```
         """
+        may_split = self.has_only_ours and not kwargs and tracing.current() is None
+        if may_split and (parts := self._closures.split(fn)) is not None:
+            fn, args = parts[0], (parts[1], *args)
         future: Future[Any] = self._remote(fn)(*args, **kwargs)
         return future
 

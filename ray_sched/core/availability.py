@@ -88,6 +88,7 @@ class Availability:
         if not executor.reports:
             self.reporting[executor.kind].add(executor)
             executor.reports = executor.is_ours = True
+            executor.sent = received
             self._update_free(executor)
         executor.least_depth = least_depth
         in_flight = (executor.sent - received) & COUNT_MASK

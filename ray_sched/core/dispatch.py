@@ -100,9 +100,9 @@ class Dispatcher:
     def has_received_all(self, status: internal_pb2.ThreadStatus) -> bool:
         """Return whether no call is on its way to the executor that reports this."""
         executor = self._table.executors.get((status.ip, status.tid))
-        return executor is not None and executor.sent == self.received(status)
+        return executor is not None and executor.sent == self._received(status)
 
-    def received(self, status: internal_pb2.ThreadStatus) -> int:
+    def _received(self, status: internal_pb2.ThreadStatus) -> int:
         """Return how many runs from here the executor has received."""
         numbers = [number & COUNT_MASK for number in status.received if number >> 32 == self.ingress]
         return numbers[-1] if numbers else 0
@@ -110,7 +110,7 @@ class Dispatcher:
     def on_load(self, address: Address, status: internal_pb2.ThreadStatus, now: float) -> None:
         if not status.open and self._table.is_still_idle(address, status.least_depth, now):
             return
-        received = self.received(status)
+        received = self._received(status)
         for run in status.run_times:
             if len(run.function) <= MAX_NAME:
                 self._table.set_run_time(run.function, run.microseconds)

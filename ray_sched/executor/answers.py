@@ -54,7 +54,6 @@ LONG_CALL_S: Final = 1.0
 MAX_KEPT_BYTES: Final = 2**24
 """...unless they are larger than this."""
 ENDED: Final = "the executor ended while it ran this call"
-NOT_STARTED: Final = "did not start on this executor"
 NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))
 """The result of a function that does not exist. The original Cloudburst sends it without a text."""
 

@@ -25,7 +25,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodT
 from typing import Any, Final
 
 from ray_sched.client.captured import is_imported
-from ray_sched.shared_files import LARGE_BYTES
+from ray_sched.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 
 MAX_BYTES: Final = 1 << 16
 _CACHED: Final = type(functools.cache(len))
@@ -136,6 +136,7 @@ def _stays(obj: Any) -> bool:
     )
 
 
+@functools.lru_cache(maxsize=1000)
 def _assigns(code: CodeType, names: frozenset[str]) -> bool:
     """Return whether a function assigns to these variables of enclosing functions."""
     return bool(names) and (
@@ -185,21 +186,27 @@ class _Memory:
 
     def __init__(self, buffers: Sequence[memoryview]) -> None:
         """Raises OSError if memory is full."""
-        self._places: list[slice] = []
-        self._file = -1
-        end = 0
-        if buffers:
-            self._file = os.memfd_create("ray_sched")
-            weakref.finalize(self, os.close, self._file)
+        self._places: list[tuple[int, slice]] = []
+        """For each array, an open file and the place in it."""
+        own = end = 0
         for buffer in buffers:
+            with suppress(OSError):  # large variables are in files already
+                file = self._kept(os.open(only_part_of(buffer), os.O_RDONLY | os.O_CLOEXEC))
+                self._places.append((file, slice(ALIGNMENT, None)))
+                continue
+            own = own or self._kept(os.memfd_create("ray_sched"))
             start = -(-end // mmap.PAGESIZE) * mmap.PAGESIZE
             end = start + buffer.nbytes
             while start < end:
-                start += os.pwrite(self._file, buffer[start - end :], start)
-            self._places.append(slice(end - buffer.nbytes, end))
+                start += os.pwrite(own, buffer[start - end :], start)
+            self._places.append((own, slice(end - buffer.nbytes, end)))
+
+    def _kept(self, file: int) -> int:
+        weakref.finalize(self, os.close, file)
+        return file
 
     def copies(self) -> list[memoryview]:
-        if not self._places:
-            return []
-        memory = memoryview(mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY))
-        return [memory[place] for place in self._places]
+        memory = {
+            file: memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY)) for file in dict(self._places)
+        }
+        return [memory[file][place] for file, place in self._places]

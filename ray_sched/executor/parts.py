@@ -7,6 +7,8 @@ import random
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,8 +30,10 @@ from ray_sched.core.executor_events import (
 from ray_sched.core.executor_load import ExecutorLoad
 from ray_sched.core.executor_queue import ExecutorQueue, Key
 from ray_sched.core.programs import CancelledCalls
-from ray_sched.errors import FunctionNotFoundError
-from ray_sched.executor import held_results, memory_guard
+from ray_sched.core.run_log import NOT_STARTED
+from ray_sched.core.unreceived_calls import can_be_returned, unreceived
+from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor import held_results, memory_guard, received_numbers
 from ray_sched.executor.answers import Answers
 from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.functions import PREFIX, Functions
@@ -47,6 +51,7 @@ from ray_sched.executor.value_cache import ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.record_file import PendingRecords
+from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
@@ -83,14 +88,17 @@ class FunctionsChanged:
 class Arrivals:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
-    def __init__(self, load: ExecutorLoad, generators: Generators) -> None:
+    def __init__(
+        self, takes: Callable[[int, CallArrived | ScheduleArrived], bool], generators: Generators
+    ) -> None:
+        """`takes` gets each call with its number, and returns whether it runs here."""
         self.events: deque[Event | FunctionsChanged] = deque()
         self.triggers: deque[Key] = deque()
         """The functions whose triggers are in `events`, or are being handled."""
         self.cancelled = CancelledCalls()
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
-        self._load = load
+        self._takes = takes
         self._generators = generators
 
     def add(self, event: Event) -> None:
@@ -101,11 +109,12 @@ class Arrivals:
                 else:
                     self.cancelled.add(event.call.id, time.monotonic())
                 return
-            self._load.arrived(event.call.number)
+            if not self._takes(event.call.number, event):
+                return
         elif isinstance(event, TriggerArrived):
             self.triggers.append((event.trigger.id, event.trigger.target_function))
-        elif isinstance(event, ScheduleArrived):
-            self._load.arrived(event.schedule.number)
+        elif isinstance(event, ScheduleArrived) and not self._takes(event.schedule.number, event):
+            return
         self.events.append(event)
         if isinstance(event, PinArrived):
             self.has_pins = True
@@ -138,7 +147,7 @@ class Parts:
         self.outbox = Outbox(self._context, make_room(self._context), keys)
         self.prints = Prints(self.outbox, self.place)
         self.generators = Generators(self.outbox, self.place)
-        self.arrivals = Arrivals(self.load, self.generators)
+        self.arrivals = Arrivals(self._takes, self.generators)
         self.kvs = KvsClient(
             config.kvs_host,
             ip,
@@ -166,11 +175,18 @@ class Parts:
             # Only now: the process that has the ports owns the journal.
             self.journal = PendingRecords(journal_path, Destination)
             self.held = held_results.HeldResults(journal_path.with_suffix(held_results.SUFFIX))
+            self.received = received_numbers.ReceivedNumbers(
+                journal_path.with_suffix(received_numbers.SUFFIX)
+            )
         except BaseException:
             self.kvs.close()
             self._authenticator.close()
             self._context.destroy(0)
             raise
+        self._unreceived, ends = unreceived(self.received.previous if self.journal.was_there else ())
+        for number in ends:
+            self.received.add(number)
+            self.load.arrived(number)
         self.previous_calls = self.journal.all()
         """The calls that the previous process did not finish."""
         self.why_previous_ended = ""
@@ -261,6 +277,21 @@ class Parts:
         if self.queue.queued:
             self.receiver.wake()
 
+    def _takes(self, number: int, event: CallArrived | ScheduleArrived) -> bool:
+        self.received.add(number)
+        if number not in self._unreceived:
+            self.load.arrived(number)
+            return True
+        to, is_whole = event.answer_to, isinstance(event, CallArrived) or event.schedule.whole
+        if not is_whole or to is None or not can_be_returned(to):
+            return True
+        with suppress(RaySchedError):
+            self.outbox.send(
+                to.reply_to, to.call_id.encode(), failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
+            )
+        self.journal.remove(event.entry)
+        return False
+
     def _begin(self, destination: Destination, can_be_sent_again: bool) -> int:
         number = next(self._numbers)
         self.journal.add(number, destination, will_begin=can_be_sent_again)
@@ -281,6 +312,7 @@ class Parts:
         self.async_calls.close()
         self.journal.close()
         self.held.close()
+        self.received.close()
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)
         self.cache.clear()

@@ -11,7 +11,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -103,11 +103,11 @@ class Reports:
         with self._lock:
             self._send_status(0.0, mgmt=False)
 
-    def ended(self) -> None:
+    def ended(self, received: list[int]) -> None:
         """Report that the previous process has ended, and that its functions are no longer pinned."""
         with self._lock:
             self.running = False
-            self._send_status(0.0, mgmt=False)
+            self._send_status(0.0, mgmt=False, received_before=received)
             self.running = True
 
     def period(self, now: float, done_s: float | None = None) -> None:
@@ -115,7 +115,7 @@ class Reports:
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
-            self._send_status(self.last_utilization, bool(self._config.mgmt), done_s)
+            self._send_status(self.last_utilization, bool(self._config.mgmt), done_s=done_s)
             functions, self._functions = self._functions, {}
             dags, self._dags = self._dags, {}
             if self._config.mgmt:
@@ -159,7 +159,7 @@ class Reports:
                 self._mgmt.close(linger_ms)
                 self._context.term()
 
-    def _send_status(self, utilization: float, mgmt: bool, done_s: float | None = None) -> None:
+    def _send_status(self, utilization: float, mgmt: bool, **fields: Any) -> None:
         # Usually only the load is new. This has to be fast: the executor is idle until its scheduler knows
         # it.
         state = self.functions, utilization, self.running, self.reconnections, self.last_utilization
@@ -179,7 +179,7 @@ class Reports:
                 takes_batch=True,
                 busy=self.last_utilization,
             ).SerializeToString()
-        load = internal.ThreadStatus(done_s=done_s)
+        load = internal.ThreadStatus(**fields)
         self._load.fill(load, self.open_runs, time.monotonic())
         message = self._serialized_state + load.SerializeToString()
         for address in self._schedulers:

@@ -39,10 +39,10 @@ from ray_sched.core.executor_events import (
 )
 from ray_sched.core.history import serving
 from ray_sched.core.programs import program_of
-from ray_sched.core.run_log import RETURNED
+from ray_sched.core.run_log import NOT_STARTED, RETURNED
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor import saved_runs
-from ray_sched.executor.answers import ENDED, NOT_STARTED
+from ray_sched.executor.answers import ENDED
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.parts import FunctionsChanged, Parts
 from ray_sched.executor.running import RunningFunction, RunningFunctions
@@ -123,7 +123,7 @@ class RunThread:
     def _answer_previous_calls(self) -> None:
         """Send an error for each call that the previous process did not finish."""
         if self._parts.journal.was_there:
-            self._reports.ended()
+            self._reports.ended(self._parts.received.previous)
         runs, saved = self._parts.runner.runs, saved_runs.take(self._parts.runs_path)
         runs.restore(saved)
         not_begun, died = self._parts.journal.not_begun(), (ENDED, cb.RemoteError.EXECUTOR_DIED)

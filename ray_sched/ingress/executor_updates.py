@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import Iterable
 from typing import Any, Final
 
 from ray_sched.cluster.messages import (
@@ -23,16 +24,19 @@ from ray_sched.cluster.messages import (
 from ray_sched.config import Config
 from ray_sched.core.call_counts import CallCounts
 from ray_sched.core.call_messages import CALL, SCHEDULE
-from ray_sched.core.destination import Destination
+from ray_sched.core.destination import Destination, Plain
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.lost_calls import LostCallDetector
 from ray_sched.core.pins import parse_answer_name
+from ray_sched.core.run_log import NOT_STARTED
+from ray_sched.core.unreceived_calls import can_be_returned, unreceived
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, Outcome
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.request_ports import Counts
+from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
@@ -42,6 +46,9 @@ log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
+LATEST_CALLS: Final = 20_000
+LATE_DEATH_S: Final = 3.0
+"""Ray needs about a second to report a death. The next process may be faster."""
 
 
 class ExecutorUpdates:
@@ -66,6 +73,10 @@ class ExecutorUpdates:
         self._counts = counts
         self._synced = synced
         self.call_counts = CallCounts()
+        self.latest_calls: deque[tuple[Executor, int, Plain]] = deque(maxlen=LATEST_CALLS)
+        """Those that were sent in a single message, with the numbers of their runs."""
+        self._replaced: deque[tuple[float, Address]] = deque(maxlen=1000)
+        """When new processes have reported the end of the ones before."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. Its calls may still run."""
 
@@ -81,6 +92,8 @@ class ExecutorUpdates:
                 self._lost.reconnected(address, message.reconnections, now)
             self._counts["statuses"] += 1
         else:
+            if not message.running and message.process:
+                self._on_replaced(address, message.received_before, now)
             self._apply_status(self._status_of(message, len(body)), now)
         self._out.allow_batches(address, message.takes_batch and message.running)
         if message.has_load:
@@ -98,6 +111,23 @@ class ExecutorUpdates:
                 self._lost.done(address, now - message.done_s)
         else:
             self._table.on_no_load(address)
+
+    def _on_replaced(self, address: Address, received: Iterable[int], now: float) -> None:
+        """Return the calls that the process before has not received."""
+        executor, ingress = self._table.executors.get(address), self._dispatcher.ingress
+        if executor is None:
+            return
+        if executor.reports:
+            self._replaced.append((now, address))
+        missing, _ = unreceived(number for number in received if number >> 32 == ingress)
+        answer = failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
+        for each, number, plain in self.latest_calls if missing else ():
+            if (
+                each is executor
+                and ingress << 32 | number in missing
+                and can_be_returned(to := Destination(*plain))
+            ):
+                self._out.push(to.reply_to, to.call_id.encode(), answer)
 
     def _status_of(self, message: internal_pb2.ThreadStatus, message_bytes: int) -> Status:
         """Raises BadMessageError, NoResourcesError."""
@@ -220,7 +250,11 @@ class ExecutorUpdates:
 
     def died(self, address: Address, will_restart: bool, now: float) -> None:
         """An executor's process has ended; `will_restart` says whether Ray restarts it."""
-        if address in self._table.executors:
+        executor = self._table.executors.get(address)
+        is_known = any(each == address and now - at < LATE_DEATH_S for at, each in self._replaced)
+        if executor is not None and will_restart and is_known:
+            executor.awaiting_status = True  # only the Policy has to start anew
+        elif executor is not None:
             self._table.relieve(address)
             (self._table.died if will_restart else self._table.remove)(address)
             self._out.give_up(address)

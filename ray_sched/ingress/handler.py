@@ -24,6 +24,7 @@ from ray_sched.core.call_messages import CALL
 from ray_sched.core.dags import Plan, plan_of
 from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
 from ray_sched.core.dispatch import Dispatched, Dispatcher
+from ray_sched.core.executor import Address
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
@@ -378,12 +379,16 @@ class CallHandler:
         response_id, sends = dispatched
         if sends:
             self.sent += 1
-            executors = tuple({executor.address for executor, _, _ in sends})
+            executor, kind, _ = sends[0]
+            executors: tuple[Address, ...] = (executor.address,)
+            if len(sends) > 1:
+                executors = tuple({each.address for each, _, _ in sends})
+            elif executor.reports and to[0] == response_id and not continued:
+                self.executors.latest_calls.append((executor, executor.sent, to))
             self._unlogged.append((now, executors, tuple(to), continued))
             if self._debug:
                 log.debug("a call is placed", extra=fields(**self._dispatcher.decisions.last().log_fields()))
             self.out.put_calls(sends)
-            executor, kind, _ = sends[0]
             if not executor.reports:
                 if kind == CALL:
                     self._events.add(ExecutorBusy(executor.address, now))

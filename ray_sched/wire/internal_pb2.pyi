@@ -14,7 +14,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died", "takes_batch")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died", "takes_batch", "received_before")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +34,7 @@ class ThreadStatus(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     DIED_FIELD_NUMBER: _ClassVar[int]
     TAKES_BATCH_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -53,7 +54,8 @@ class ThreadStatus(_message.Message):
     ended: _containers.RepeatedCompositeFieldContainer[Ended]
     died: _containers.RepeatedScalarFieldContainer[str]
     takes_batch: bool
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ..., takes_batch: bool = ...) -> None: ...
+    received_before: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ..., takes_batch: bool = ..., received_before: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Ended(_message.Message):
     __slots__ = ("function", "done", "failed")

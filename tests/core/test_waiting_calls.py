@@ -332,7 +332,8 @@ class Life(RuleBasedStateMachine):
         assert len(self.sent) + group.dispatcher.waiting.count == self.accepted
         assert group.dispatcher.waiting.count == len(list(group.dispatcher.waiting))
         if group.dispatcher.waiting.count:
-            assert all(group.open[address] for address in group.table.executors)
+            idle = [each for each in group.table.executors.values() if not group.open[each.address]]
+            assert [each.is_reserved for each in idle] in ([], [True])
 
 
 Life.TestCase.settings = settings(max_examples=50, stateful_step_count=40)

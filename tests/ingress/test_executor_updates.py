@@ -151,3 +151,13 @@ def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_f
     assert ingress.ended == ([] if is_original else [A])
     ingress.tick(now + CONFIG.scheduler.silent_call_timeout_s)
     assert ingress.ended == [A]
+
+
+def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress) -> None:
+    ingress.report(has_load=True)
+    ingress.report(has_load=True, process=1, running=False)
+    ingress.report(has_load=True, process=1)
+    ingress.executors.died(A, True, 1000.5)
+    assert ingress.ended == [A] and ingress.table.executors[A].has_room
+    ingress.executors.died(A, True, 1010.0)
+    assert ingress.ended == [A, A]

@@ -3,7 +3,10 @@
 import concurrent.futures
 import os
 import time
+from fractions import Fraction
 from functools import partial
+
+import pytest
 
 import ray_sched
 from ray_sched.client import batches
@@ -32,9 +35,45 @@ def test_a_function_that_is_called_once_is_not_registered(client, monkeypatch):
     client.submit(lambda: 0).result(60)  # this uploads the program
     sent, send = [], Connection.send_request
     monkeypatch.setattr(Connection, "send_request", lambda *args: sent.append(args[1]) or send(*args))
-    futures = [client.submit(partial(pow, x), 2) for x in range(50)]
+    futures = [client.submit(partial(pow, Fraction(x)), 2) for x in range(50)]
     assert [future.result(60) for future in futures] == [x * x for x in range(50)]
     assert ports.FUNCTION_CREATE not in sent
+
+
+def counting(x):
+    def count(y):
+        nonlocal x
+        x += y
+        return x
+
+    return count
+
+
+def with_one_list(x):
+    first = second = [x]
+    return lambda y: (first.append(y), second)
+
+
+@pytest.mark.parametrize(
+    ("make", "is_one_function"),
+    [
+        (lambda x: lambda y: (x, y), True),
+        (lambda x: lambda y, x=x: x - y, True),
+        (lambda x, apply=divmod: lambda y: apply(x, y), True),
+        (lambda x: partial(max, x, key=None), True),
+        (with_one_list, True),
+        (counting, True),
+        (lambda x: partial(max, Fraction(x)), False),
+    ],
+)
+def test_closures_that_differ_in_small_values_are_one_function(client, monkeypatch, make, is_one_function):
+    names, call = [], client.calls.call
+    monkeypatch.setattr(
+        client.calls, "call", lambda *args, **named: names.append(args[0]) or call(*args, **named)
+    )
+    futures = [client.submit(make(x), 7) for x in range(30)]
+    assert [future.result(60) for future in futures] == [make(x)(7) for x in range(30)]
+    assert len({*names[1:]}) == (1 if is_one_function else 29)
 
 
 def test_a_map_gives_each_function_the_arguments_of_a_single_call(client):
@@ -67,7 +106,7 @@ def test_a_long_call_among_short_ones_holds_no_result_back(client, tmp_path):
     assert long.result(60) == 700
 
 
-def test_no_call_runs_twice_if_one_ends_its_executor(client, tmp_path):
+def test_a_call_that_ends_its_executor_costs_itself_alone(client, tmp_path):
     @client.function
     def work(x, file):
         with open(file, "a") as runs:
@@ -75,10 +114,9 @@ def test_no_call_runs_twice_if_one_ends_its_executor(client, tmp_path):
         return os._exit(1) if x == 1500 else x
 
     futures = [work(x, str(tmp_path / "runs")) for x in range(2000)]
-    # Calls that were on their way to the executor end with the same error.
     died = {
         x for x, future in enumerate(futures) if isinstance(future.exception(90), ray_sched.ExecutorDiedError)
     }
     assert all(future.result() == x for x, future in enumerate(futures) if x not in died)
     runs = (tmp_path / "runs").read_text().split()
-    assert 1500 in died and len(runs) == len(set(runs))
+    assert died == {1500} and len(runs) == len(set(runs))
