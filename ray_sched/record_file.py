@@ -24,6 +24,7 @@ REMOVED: Final = marshal.dumps(None)[0]
 NOT_BEGUN: Final = 1
 """The last byte of a record whose work has not begun. `marshal` ignores it, and no `Destination` ends with
 it."""
+_NOT_BEGUN: Final = bytes([NOT_BEGUN])
 SMALL_BYTES: Final = 2**20
 
 
@@ -123,7 +124,9 @@ class PendingRecords(Generic[Record]):
 
         With `will_begin`, the next process learns whether `begin` was called.
         """
-        body = marshal.dumps((number, *record)) + bytes([NOT_BEGUN] * will_begin)
+        body = marshal.dumps((number, *record))
+        if will_begin:
+            body += _NOT_BEGUN
         with self._lock:
             start = self._file.append(body)
             if start is None:

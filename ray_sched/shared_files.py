@@ -44,6 +44,7 @@ LARGE_BYTES: Final = 1 << 16
 """Smaller buffers stay in the pickle, and smaller objects in the message."""
 ALIGNMENT: Final = 64
 SPARE: Final = ".spare"
+OFFER: Final = ".offer"
 SPARE_BYTES: Final = 1 << 29
 """How large all spare files together may be."""
 SPARE_S: Final = 30.0
@@ -259,9 +260,10 @@ def _files() -> list[os.DirEntry[str]]:
         return []
 
 
-def _spare_files() -> list[os.DirEntry[str]]:
-    """Return the spare files; those that this process has mapped come first."""
-    found = [file for file in _files() if file.name.endswith(SPARE)]
+def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
+    """Return the spare files, and those with these suffixes; those that this process has mapped come
+    first."""
+    found = [file for file in _files() if file.name.endswith((SPARE, *suffixes))]
     return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
 
 
@@ -327,6 +329,25 @@ def read(name: str) -> Any:
     return Content(_path(name)).load()
 
 
+def offer(digest: str, content: bytes) -> None:
+    """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
+    with (
+        contextlib.suppress(OSError),
+        new_file(_path(f"{_new_name()}-{digest}{OFFER}"), may_reuse=False) as (file, _),
+    ):
+        write_parts(file, [memoryview(content)])
+
+
+def take_offer(digest: str, path: str) -> bool:
+    """Move an offered file to this path. Returns False if there is none."""
+    for file in _files():
+        if file.name.endswith(f"-{digest}{OFFER}"):
+            with contextlib.suppress(OSError):
+                os.rename(file.path, path)
+                return True
+    return False
+
+
 def is_own(name: str) -> bool:
     return name.startswith(f"{_own_mark[0]}-")
 
@@ -385,7 +406,7 @@ def remove_spare() -> None:
     for removed in _writable.keys() - {file.inode() for file in _files()}:
         _writable.pop(removed, None)  # the mapping would keep its memory
     now, kept = time.time(), 0
-    for spare in _spare_files():
+    for spare in _spare_files(OFFER):
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(spare.path)
             kept += status.st_size
@@ -399,7 +420,7 @@ def _remove_own() -> None:
     mark, _ = _own_mark
     if not mark.startswith(f"{os.getpid()}-"):
         return
-    for spare in _spare_files():
+    for spare in _spare_files(OFFER):
         if spare.name.startswith(f"{mark}-"):
             _free(spare.path)
             with contextlib.suppress(FileNotFoundError):

@@ -108,13 +108,13 @@ def from_value(value: cb.Value) -> Any:
     if value.shared:
         return shared_files.read(value.shared)
     body = value.body
+    if value.type == cb.DEFAULT:
+        return _unpickle(body)
     if value.type == cb.STRING:
         try:
             return body.decode()
         except UnicodeDecodeError as error:
             raise BadMessageError(f"a STRING value is not UTF-8: {error}") from error
-    if value.type == cb.DEFAULT:
-        return _unpickle(body)
     if value.type == cb.NUMPY:
         return read_array(body)
     if value.type == cb.BYTES:
@@ -141,7 +141,7 @@ def to_json_value(obj: Any) -> cb.Value:
         file = io.BytesIO()
         save(file, format="png")
         return cb.Value(body=file.getvalue(), type=cb.BYTES)
-    text = json.dumps(obj, default=_plain_of)
+    text = _ENCODER.encode(obj)
     if "NaN" in text or "Infinity" in text:
         text = json.dumps(json.loads(text, parse_constant=lambda name: None))
     return cb.Value(body=text.encode(), type=cb.JSON)
@@ -157,6 +157,9 @@ def _plain_of(obj: Any) -> Any:
     raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
 
 
+_ENCODER: Final = json.JSONEncoder(default=_plain_of)
+
+
 def dumps(obj: Any, *, by_name: bool = False) -> bytes:
     """Return an object as a serialized `Value`, as the key-value store has it. See `to_value`."""
     if _is_plain(obj):  # this saves the message
@@ -164,11 +167,13 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
     return to_value(obj, by_name=by_name).SerializeToString(deterministic=True)
 
 
-def dumps_small(obj: Any) -> bytes | None:
+def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     """As `dumps` for numbers, and for short texts and bytes; None for other objects."""
     kind = type(obj)
     if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
         return None
+    if as_json:  # Python refuses to write very long numbers
+        return None if kind is int and obj.bit_length() > 64 else to_json_value(obj).SerializeToString()
     return dumps(obj) if kind is str else delimited(1, pickle.dumps(obj, PROTOCOL))
 
 

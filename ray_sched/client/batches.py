@@ -40,11 +40,14 @@ class Batches:
         self._bytes = 0
         self._timeout_s = self._called_at = 0.0
         self._has_timer = self._is_used = False
+        self.is_for_server = False
+        """Whether the caller's event loop never blocks. Then calls wait for its next turn, and no longer."""
 
     def add(self, id: str, message: bytes, timeout_s: float, in_flight: int, now: float) -> bool:
         """Return False if the call has to be sent by itself, now."""
         is_close, self._called_at = now - self._called_at < WAIT_S, now
-        if in_flight <= ALONE or not is_close or len(message) >= BATCH_BYTES or timeout_s != self._timeout_s:
+        has_company = in_flight > 1 if self.is_for_server else in_flight > ALONE and is_close
+        if not has_company or len(message) >= BATCH_BYTES or timeout_s != self._timeout_s:
             self.send()
             self._timeout_s = timeout_s
             return False
@@ -69,7 +72,7 @@ class Batches:
             at_exit(self.send)
         if (loop := asyncio._get_running_loop()) is not None:
             loop.call_soon(self.send)
-        if not self._has_timer:
+        if not self._has_timer and not (loop and self.is_for_server):
             self._has_timer = True
             self._connection.call_later(WAIT_S, self._on_timer)
 

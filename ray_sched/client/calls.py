@@ -95,7 +95,7 @@ class Calls:
         self.shows_prints = False
         self.sends_batches = False
         """Whether the scheduler takes several calls in one message."""
-        self._batches = Batches(connection, self._on_reply)
+        self.batches = Batches(connection, self._on_reply)
         self._for_futures = connection.host, self._receive_until, self._cancel
         self._printing = threading.Lock()
         self.large_values = LargeValues(not is_legacy and connection.is_local)
@@ -220,7 +220,7 @@ class Calls:
 
         With `force`, also a call that runs is stopped. Raises TimedOutError, NotRunningError.
         """
-        self._batches.send()
+        self.batches.send()
         message = cb.FunctionCall(id=id, cancel=cb.RUNNING if force else cb.WAITING)
         parts = [message.SerializeToString(), WANTS_REASON]
         what = f"cancel call {id}"
@@ -232,7 +232,7 @@ class Calls:
 
     def cancel_all(self) -> None:
         """Cancel the calls that no executor has yet, without waiting for each."""
-        self._batches.send()
+        self.batches.send()
         ids = [] if self._is_legacy else [call.id for call in list(self._unfinished.values()) if call.id]
         parts = [[cb.FunctionCall(id=id, cancel=cb.WAITING).SerializeToString()] for id in ids[:-1]]
         with contextlib.suppress(RaySchedError):
@@ -264,7 +264,7 @@ class Calls:
 
     def close(self) -> None:
         """End all unfinished calls with NotRunningError. On the executors they go on."""
-        self._batches.send()
+        self.batches.send()
         self.close_streams()
         self._leave_files()
         self.large_values.close()
@@ -306,7 +306,7 @@ class Calls:
         return Future(what, id, stored_at, *self._for_futures)
 
     def _receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
-        self._batches.send()
+        self.batches.send()
         self._connection.receive_until(is_done, timeout_s)
 
     def _reply_fields(self, future: Future[Any]) -> dict[str, Any]:
@@ -388,9 +388,9 @@ class Calls:
         try:
             may_wait = self.sends_batches and call.port == ports.FUNCTION_CALL
             if not (
-                may_wait and self._batches.add(id, body, call.timeout_s, len(self._in_flight), call.sent_at)
+                may_wait and self.batches.add(id, body, call.timeout_s, len(self._in_flight), call.sent_at)
             ):
-                self._batches.send()
+                self.batches.send()
                 parts = [body] if self._is_legacy else [body, WANTS_REASON]
                 self._connection.send_request(
                     call.port, parts, f"call {future.what}", call.timeout_s, partial(self._on_reply, id)

@@ -9,6 +9,7 @@ machine. With `relay_port`, everything goes over a single connection to the rela
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import contextlib
 import errno
@@ -21,7 +22,7 @@ import select
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -333,6 +334,32 @@ class Connection:
             self._is_helped.release()
             self._let_thread_receive(own_epoll)
 
+    @contextlib.contextmanager
+    def received_by(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+        """Let this thread's event loop receive meanwhile. That saves a switch between threads for each
+        result."""
+        assert self._own_epoll is not None
+
+        def receive() -> None:
+            nonlocal timer
+            self._receive(0)
+            now = time.monotonic()
+            due = now if self._unread else min(self._next_due, now + IDLE_S)
+            if not now < timer.when() <= due:
+                timer.cancel()
+                timer = loop.call_at(due, receive)
+
+        timer = loop.call_later(0, receive)
+        try:
+            with self._is_helped:
+                self._own_epoll.modify(self._epoll_fd, 0)
+                loop.add_reader(self._epoll_fd, receive)
+                yield
+        finally:
+            timer.cancel()
+            loop.remove_reader(self._epoll_fd)
+            self._let_thread_receive(self._own_epoll)
+
     def _let_thread_receive(self, own_epoll: select.epoll) -> None:
         try:
             own_epoll.modify(self._epoll_fd, READABLE)
@@ -351,7 +378,7 @@ class Connection:
                     self._receive(self._sleeps_until)
                     continue
                 shortest_s = HELPED_SLEEP_S if self._is_helped.locked() else 0.0
-                self._own_epoll.poll(0 if self._unread else max(shortest_s, self._sleeps_until - now))
+                self._own_epoll.poll(max(shortest_s, 0.0 if self._unread else self._sleeps_until - now))
                 if not self._is_helped.locked():
                     self._receive(0)
                     if self._is_helped.locked():  # by a thread that may wait for what was received just now

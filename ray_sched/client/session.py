@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from ray_sched import shared_files
 from ray_sched.client import sources
 from ray_sched.client.calls import Calls
 from ray_sched.client.connection import READ_ATTEMPTS, Connection
@@ -112,7 +114,13 @@ class Session:
             self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
         else:  # without a message, which would copy it
             known = self.calls.renewals.number, piece.name
+            # Meanwhile, so that executors on this machine need not read it from the store.
+            offer = threading.Thread(
+                target=shared_files.offer if self._connection.is_local else None, args=piece
+            )
+            offer.start()
             self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)
+            offer.join()
             self._registered_at[known] = time.monotonic()
 
     def _is_registered(self, name: str) -> bool:

@@ -68,18 +68,26 @@ class Items:
 
     async def take_async(self) -> bytes | None:
         """As `take`."""
-        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        changed: asyncio.Future[None] = loop.create_future()
 
         def wake() -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(changed.set)
+            if asyncio._get_running_loop() is not loop:
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(wake)
+            elif not changed.done():
+                changed.set_result(None)
 
         self._wake = wake
-        while not self._is_ready():
-            timer = loop.call_later(REPORT_S, changed.set)
-            await changed.wait()
-            timer.cancel()
-            changed.clear()
+        try:
+            while not self._is_ready():
+                timer = loop.call_later(REPORT_S, wake) if self._missed_at else None
+                await changed
+                changed = loop.create_future()
+                if timer is not None:
+                    timer.cancel()
+        finally:
+            self._wake = lambda: None
         return self._pop()
 
     def close(self) -> None:

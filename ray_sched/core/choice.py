@@ -20,6 +20,7 @@ from ray_sched.core.executor import Executor
 from ray_sched.core.executor_table import ExecutorPool, ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
 from ray_sched.core.references import may_refer, references_of
+from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.wire import cloudburst_pb2 as cb
 
 SAMPLE_SIZE: Final = 8
@@ -30,6 +31,11 @@ reported that yet. This executor is the fastest one for the next call: its proce
 REPORTED_S: Final = 0.03
 """If it has not reported that by now, it is busy."""
 MAX_LAST_EXECUTORS: Final = 100_000
+PLENTY: Final = 100
+"""With so many waiting calls for each executor, all get enough, in whatever order."""
+WAKING_US: Final = 500
+"""Calls that came in one message stay together up to this run time: to wake another executor costs as
+much."""
 request_without_references: Final = lru_cache(maxsize=1024)(Request)
 """Cached, because calls name the same functions again and again."""
 
@@ -47,6 +53,11 @@ class Choice:
         self, name: str, kind: str, message: bytes, now: float, call: cb.FunctionCall | None = None
     ) -> Executor | None:
         """Return the executor for a one-shot call; None if it has to wait."""
+        # Behind a long call, these come back to their client. It sends them again with a priority.
+        if call is not None and call.takes_batch and not call.priority and not call.response_key:
+            last = self._being_filled(name, kind, message, now)
+            if last is not None and last.left_us < WAKING_US:
+                return last
         table = self._table
         room, free = table.room[kind], table.free[kind]
         if len(room.by_ip) == 1 and not free.by_ip:  # it does not matter where the data is
@@ -70,6 +81,21 @@ class Choice:
         if executor is not None and executor.suspected:  # the policy also picks overloaded ones at random
             executor = any_reachable(free, self._rng)
         return executor
+
+    def for_waiting(self, call: WaitingCall, waiting: int, now: float) -> Executor | None:
+        """As `for_call`, for the first of so many waiting calls."""
+        last = self._being_filled(call.name, call.kind, call.body, now)
+        if last is not None and waiting > PLENTY * len(self._table.executors):
+            return last
+        return self.for_call(call.name, call.kind, call.body, now)
+
+    def _being_filled(self, name: str, kind: str, message: bytes, now: float) -> Executor | None:
+        """Return the executor that has got a call of the function in this turn, if it can take this one,
+        too."""
+        last = self._last_executors.get(name)
+        if last is None or last.sent_at != now or not last.has_room or last.kind != kind:
+            return None
+        return last if self._prefers_code and not may_refer(message) else None
 
     def for_chain(self, plan: Plan, requests: Mapping[str, Request], now: float) -> Executor:
         first = plan.functions[plan.sources[0][0]]

@@ -233,7 +233,7 @@ class Dispatcher:
                 return call, self._send_dag(
                     plan, message, call.id, now, call.unix_s, call.at, call.client, executor
                 )
-            executor = executor or self._choice.for_call(call.name, call.kind, call.body, now)
+            executor = executor or self._choice.for_waiting(call, self.waiting.count, now)
             if executor is None:  # the policy refuses all of them
                 self.waiting.restore(queue, call)
                 return None

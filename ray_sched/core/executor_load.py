@@ -90,7 +90,9 @@ class ExecutorLoad:
     def ran(self, function: str, seconds: float, now: float) -> None:
         self._has_run = True
         self._unreported_s += seconds
-        run_us = max(1.0, min(seconds * 1e6, LONG_US))
+        run_us = seconds * 1e6
+        if not 1.0 <= run_us <= LONG_US:
+            run_us = max(1.0, min(run_us, LONG_US))
         usual = self._usual_us.get(function, run_us)
         if function in self._ran_once:  # the first run may have loaded modules
             self._ran_once.discard(function)

@@ -100,7 +100,12 @@ class ShortCalls:
     ) -> None:
         parts, name, arguments = self._parts, function.function, None
         started, before = function.began, []
-        parts.history.note(started, request.names, "{} runs", name)
+        parts.history.note(
+            started,
+            (request.answer_to.call_id, name) if type(request) is CallRequest else request.names,
+            "{} runs",
+            name,
+        )
         while True:
             try:
                 loaded = parts.functions.get(name)
@@ -126,7 +131,7 @@ class ShortCalls:
             name = function.function = request.function
             function.began = now
         run_s, to = now - function.began, request.answer_to
-        value = None if as_json or now - started >= SHORT_S or parts.prints.open else dumps_small(result)
+        value = None if now - started >= SHORT_S or parts.prints.open else dumps_small(result, as_json)
         is_call = isinstance(request, CallRequest)
         if value is not None:
             is_held = (
@@ -140,7 +145,9 @@ class ShortCalls:
         if before:  # only now, because the caller waits
             self._note_chain(request, before)
         if value is not None:
-            parts.runner.log_run(request, run_s, request.error)
+            dag = "" if isinstance(request, CallRequest) else request.schedule.dag.name
+            parts.runner.runs.add(to.call_id, name, dag, time.time(), run_s, request.error, request.shown)
+            parts.load.ended.append((name, 1, 0))
         elif not parts.runner.goes_on(request, NO_DEPENDENCIES, result):
             request.is_long = now - started >= LONG_CALL_S
             parts.runner.finish(request, NO_DEPENDENCIES, function.began, result)

@@ -23,6 +23,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from ray_sched import shared_files
+from ray_sched.core.registry import FUNCTIONS
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
@@ -153,7 +154,7 @@ class ValueCache:
             raise FileNotFoundError(name)
         with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if not os.path.exists(path):
+            if not os.path.exists(path) and not shared_files.take_offer(name.removeprefix(FUNCTIONS), path):
                 with shared_files.new_file(path, may_reuse=False) as (file, _):
                     write(file)
             os.utime(path)

@@ -6,6 +6,7 @@ an actor's class, which would slow down each call.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
@@ -14,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 import ray
 
-from ray_sched.cluster import names
+from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_process
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import Send, Supply
@@ -44,6 +45,8 @@ class IngressActor:
         self._loop.start()
         self._metrics = MetricsPublisher(config, names.INGRESS, self._loop.samples)
         freeze_loaded_objects()
+        if not local_mode.is_on():
+            gc.set_threshold(50_000)  # waiting calls are many objects, but no garbage
 
     # --- events from other actors, in the order in which each of them sends ---
 

@@ -222,6 +222,8 @@ class CallHandler:
         if not call.name and call.calls:
             return self._on_batch(call.calls, peer, now)
         reply = self._take_call(call, body, peer[1][0], now)
+        if isinstance(reply, str):
+            reply = accepted(reply)
         return self.replies.accept_later(peer, reply) if call.reply_to else reply
 
     def _on_batch(self, calls: Sequence[bytes], peer: Peer, now: float) -> AnyReply | None:
@@ -242,7 +244,8 @@ class CallHandler:
         self.replies.refuse_partly(peer, Reply(response.SerializeToString()))
         return None
 
-    def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> AnyReply:
+    def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> str | bytes:
+        """Return the id for the reply, or the reply if a call with the same key was there before."""
         if len(body) > self._max_name_bytes:  # else no name in it can be too long
             check_names(self._max_name_bytes, call.name, call.response_key, call.id)
         if reply_to := call.reply_to:
@@ -257,7 +260,9 @@ class CallHandler:
         except RaySchedError:
             self._once.forget(call)
             raise
-        return self._send(dispatched, now, of_one_shot(call, dispatched[0]))
+        if dispatched[1] or not self._is_work_reported:
+            self._send(dispatched, now, of_one_shot(call, dispatched[0]))
+        return dispatched[0]
 
     def on_dag_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         call = parse(cb.DagCall, body)
@@ -280,7 +285,8 @@ class CallHandler:
         to: Plain = without_continuation(call, dispatched[0])
         if continued:
             to = Destination.of_dag_call(call, dispatched[0])
-        reply = self._send(dispatched, now, to, continued)
+        self._send(dispatched, now, to, continued)
+        reply = accepted(dispatched[0])
         return self.replies.accept_later(peer, reply) if call.reply_to else reply
 
     def on_queued_call(self, body: bytes, now: float) -> None:
@@ -374,8 +380,8 @@ class CallHandler:
 
     # --- accepted calls ---
 
-    def _send(self, dispatched: Dispatched, now: float, to: Plain, continued: bool = False) -> bytes:
-        """Send a call's messages, which are none if it waits. Return the reply to the caller."""
+    def _send(self, dispatched: Dispatched, now: float, to: Plain, continued: bool = False) -> None:
+        """Send a call's messages, which are none if it waits."""
         response_id, sends = dispatched
         if sends:
             self.sent += 1
@@ -396,7 +402,6 @@ class CallHandler:
                     self.out.push(reply_to, to[0].encode(), WATCH + to[2].encode())
         elif not self._is_work_reported:  # the next heartbeat would be later
             self._report_needed(now)
-        return accepted(response_id)
 
     def send_waiting(self, now: float) -> None:
         """Send waiting calls to the executors that have room."""

@@ -160,6 +160,8 @@ class StoreFile:
         version = self._check(self._connection)
         execute("PRAGMA journal_mode=WAL")
         execute(f"PRAGMA synchronous={'OFF' if scratch else 'NORMAL'}")
+        if scratch:  # some systems overwrite what is deleted, which takes as long as to write it
+            execute("PRAGMA secure_delete=FAST")
         execute(f"PRAGMA wal_autocheckpoint={CHECKPOINT_PAGES}")
         execute("BEGIN IMMEDIATE")
         (found,) = execute("PRAGMA quick_check(1)").fetchone()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import ipaddress
+from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qs
 
@@ -111,6 +112,7 @@ class Access:
         return hmac.compare_digest(given.encode(), self._token)
 
 
+@lru_cache(maxsize=64)
 def _is_local(host: str) -> bool:
     """Return whether a Host header has an IP address or localhost: names may belong to other sites."""
     name = host.rpartition(":")[0] if not host.endswith("]") and ":" in host else host

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import socket
@@ -65,7 +66,11 @@ class WebActor:
         self._calls.close()
 
     def _run(self) -> None:
-        self._server.run(sockets=[self._socket])
+        async def serve() -> None:
+            with self._calls.receiving():
+                await self._server.serve([self._socket])
+
+        asyncio.run(serve())
 
 
 def listening(host: str, port: int) -> socket.socket:

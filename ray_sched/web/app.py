@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ray_sched.client import spans
 from ray_sched.cluster import names
@@ -70,7 +70,21 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> ASGIApp:
         },
     )
     app.router.redirect_slashes = False
-    return Access(app, config.web.token, config.web_host, config.web.port)
+
+    async def route(scope: Scope, receive: Receive, send: Send) -> None:
+        """Let calls of functions pass Starlette's layers."""
+        path = scope["path"]
+        if scope["method"] != "POST" or not path.startswith("/functions/"):
+            await app(scope, receive, send)
+            return
+        scope["path_params"] = {"name": path.removeprefix("/functions/")}
+        try:
+            response = await pages.call_function(Request(scope, receive))
+        except ProblemError as problem:
+            response = problem.response()
+        await response(scope, receive, send)
+
+    return Access(route, config.web.token, config.web_host, config.web.port)
 
 
 def _on_problem(request: Request, error: Exception) -> Response:
@@ -242,6 +256,8 @@ class _Pages:
 
 def _options(request: Request) -> tuple[bool, float | None]:
     """Return whether the request waits for the result, and for how long."""
+    if not request.scope["query_string"]:
+        return True, None
     query = request.query_params
     waits = query.get("wait", "true").lower()
     if waits not in ("true", "false"):

@@ -12,6 +12,7 @@ import concurrent.futures
 import json
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response
@@ -104,7 +105,7 @@ def _is_json(content_type: str) -> bool:
 
 def _parsed(body: bytes) -> Any:
     try:
-        return json.loads(body, object_pairs_hook=_object)
+        return _DECODER.decode(body.decode(json.detect_encoding(body), "surrogatepass"))
     except (ValueError, RecursionError) as error:
         raise ProblemError(400, f"the body cannot be read as JSON: {error}") from None
 
@@ -116,6 +117,9 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"the name {name!r} is there twice")
     return found
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_object)
 
 
 def _add(arguments: cb.Arguments, given: Any) -> None:
@@ -188,12 +192,16 @@ class HttpCalls:
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
-        self._calls.sends_batches = True
+        self._calls.sends_batches = self._calls.batches.is_for_server = True
         self._started: OrderedDict[str, Future[Any]] = OrderedDict()
 
     @property
     def kvs(self) -> KvsClient:
         return self._kvs
+
+    def receiving(self) -> AbstractContextManager[None]:
+        """As `Connection.received_by`."""
+        return self._connection.received_by(asyncio.get_running_loop())
 
     async def call(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
         """Call, and return the answer with the result, or with the items of a generator.
