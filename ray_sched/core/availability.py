@@ -26,6 +26,9 @@ ROOM_US: Final = 1000
 """Run time, in microseconds, that may be in flight to one executor. With more, calls would wait at one
 executor while others are idle; with less, executors would wait for the next report to arrive here."""
 
+RESERVED_ROOM_US: Final = 5000
+"""The same for the executor for short calls. On the others, these may get behind long ones."""
+
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed one of a function that never ran."""
 
@@ -139,7 +142,7 @@ class Availability:
             executor.reports
             and not executor.overloaded
             and not executor.others
-            and executor.left_us < ROOM_US
+            and executor.left_us < (RESERVED_ROOM_US if executor.is_reserved else ROOM_US)
         )
         has_room = can_run and not executor.least_depth and not executor.is_reserved
         if has_room != executor.has_room:

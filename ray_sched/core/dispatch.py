@@ -112,7 +112,7 @@ class Dispatcher:
             return
         received = self._received(status)
         for run in status.run_times:
-            if len(run.function) <= MAX_NAME:
+            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self._table.run_us):
                 self._table.set_run_time(run.function, run.microseconds)
         self._table.on_load(address, received, status.open, status.least_depth, now)
 

@@ -133,7 +133,7 @@ class ExecutorLoad:
             status.died.append(self.died.pop())
         run_times, self._unreported_us = self._unreported_us, {}
         for function, run_us in run_times.items():
-            status.run_times.add(function=function, microseconds=run_us)
+            status.run_times.add(function=function, microseconds=run_us, is_first=function in self._ran_once)
         self._reported_us.update(run_times)
         self._unreported_s = 0.0
         if self._has_run:

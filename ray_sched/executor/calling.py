@@ -147,6 +147,16 @@ def _split(arguments: list[Any], keywords: Sequence[str]) -> tuple[list[Any], di
     return arguments[:count], dict(zip(keywords, arguments[count:], strict=True))
 
 
+def spread(arguments: list[Any], values: Sequence[cb.Value]) -> list[Any]:
+    """Return the arguments of a function that is not plain: the items of a tuple are arguments of their
+    own."""
+    return [
+        item
+        for argument, value in zip(arguments, values, strict=True)
+        for item in (argument if type(argument) is tuple and not value.whole else (argument,))
+    ]
+
+
 def unwrapped(result: Any) -> Any:
     """Return the result as the function returned it."""
     return result.result if isinstance(result, WholeTuple) else result

@@ -23,7 +23,7 @@ from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedErr
 from ray_sched.executor.calling import is_plain
 from ray_sched.executor.fresh_functions import fresh
 from ray_sched.executor.programs import Program, Programs
-from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import Lattice
 from ray_sched.values import from_value, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -65,7 +65,7 @@ class Functions:
 
     def __init__(
         self,
-        kvs: KvsClient,
+        read: Callable[[str], Lattice | None],
         library: object,
         programs: Programs | None = None,
         original_library: object = None,
@@ -73,7 +73,7 @@ class Functions:
     ) -> None:
         """Without `programs`, functions use the modules of this process. Those that original clients have
         registered get the `original_library`."""
-        self._kvs = kvs
+        self._read = read
         self._library = library
         self._original_library = original_library
         self._programs = programs
@@ -119,7 +119,7 @@ class Functions:
         return loaded.call
 
     def is_usual(self, name: str, code: int) -> bool:
-        """Return whether a function is loaded and plain, and neither async nor a generator."""
+        """Return whether a function is loaded, and neither async nor a generator."""
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_usual and loaded.code >= code
 
@@ -154,7 +154,7 @@ class Functions:
     def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
         """Load a function that was registered again. If its body is the same, keep it with its state."""
         if loaded is not None and loaded.call is not None:
-            lattice = self._kvs.get(PREFIX + name)
+            lattice = self._read(PREFIX + name)
             if lattice is not None and payload_of(lattice) == loaded.body:
                 return replace(loaded, code=code)
         return replace(self._load(name, is_busy=False), code=code)
@@ -171,7 +171,7 @@ class Functions:
 
     def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
         if not body:
-            lattice = self._kvs.get(PREFIX + name)
+            lattice = self._read(PREFIX + name)
             if lattice is None:
                 raise FunctionNotFoundError(f"no function {name!r} is registered")
             body = payload_of(lattice)
@@ -199,7 +199,7 @@ class Functions:
                 library,
                 variables,
                 value.data_bytes,
-                is_plain(call) and not hasattr(call, "is_async"),
+                not hasattr(call, "is_async"),
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise

@@ -229,7 +229,9 @@ class Parts:
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = Programs(folder, self._stored_program) if owns_process else None
-        self.functions = Functions(self.kvs, self.library, self.programs, OriginalLibrary(self.library))
+        self.functions = Functions(
+            self.cache.function, self.library, self.programs, OriginalLibrary(self.library)
+        )
         self.queue = ExecutorQueue(
             max_functions=config.functions_per_executor,
             batch_size=executor.batch_size,

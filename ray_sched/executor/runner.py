@@ -53,6 +53,7 @@ from ray_sched.executor.calling import (
     in_short,
     is_plain,
     pickled,
+    spread,
     unwrapped,
 )
 from ray_sched.executor.dependencies import Dependencies
@@ -339,18 +340,14 @@ class Runner:
     def _arguments(self, request: Request, spreads: bool) -> list[Any] | Failed:
         """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
         their own."""
-        arguments: list[Any] = []
         try:
             if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
                 raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
             with self._unlocked:
                 values = request.arguments
-                for value in values:
-                    argument = self._argument(value, request)
-                    if type(argument) is tuple and spreads and not value.whole:
-                        arguments += argument
-                    else:
-                        arguments.append(argument)
+                arguments = [self._argument(value, request) for value in values]
+            if spreads:
+                arguments = spread(arguments, values)
             if any([value.shared for value in values]) and request.origin:
                 with contextlib.suppress(RaySchedError):
                     self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)

@@ -16,7 +16,15 @@ from ray_sched.core.executor_events import CallRequest, DagRequest, Request
 from ray_sched.core.programs import program_of
 from ray_sched.core.references import may_refer
 from ray_sched.executor.answers import LONG_CALL_S
-from ray_sched.executor.calling import UNFINISHED, Failed, call, in_short, unwrapped
+from ray_sched.executor.calling import (
+    UNFINISHED,
+    Failed,
+    arguments_for_next,
+    call,
+    in_short,
+    is_plain,
+    spread,
+)
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.running import RunningFunction, RunningFunctions
@@ -85,6 +93,8 @@ class ShortCalls:
             nesting.run(caller, partial(self._run, request, function, values, keywords, message.as_json))
         finally:
             self._running.end(function)
+        if parts.inbox and not self._running.all:  # user messages are not for the next function
+            parts.inbox.clear()
         return True
 
     def _is_short(self, name: str, code: int) -> bool:
@@ -109,11 +119,14 @@ class ShortCalls:
         while True:
             try:
                 loaded = parts.functions.get(name)
+                library = parts.functions.library_of(name)
                 with parts.unlocked:
                     if arguments is None:
                         arguments = [*map(from_value, values)]
+                        if not is_plain(loaded):
+                            arguments = spread(arguments, values)
                         request.shown = in_short(arguments, keywords) if self._shows_arguments else ""
-                    result = call(loaded, parts.library, arguments, keywords, as_json)
+                    result = call(loaded, library, arguments, keywords, as_json)
                     if type(result) in UNFINISHED:
                         result = parts.runner.continued(request, result)
             except BaseException as error:
@@ -123,11 +136,12 @@ class ShortCalls:
                 break
             assert isinstance(request, DagRequest)
             before.append((name, function.began, now, request.shown))
-            if isinstance(result, CloudburstReference):  # the runner reads it for the next function
-                parts.queue.put_back(rest := request.follow((result,)))
+            arguments = [*arguments_for_next(result)]
+            if CloudburstReference in map(type, arguments):  # the runner reads it for the next function
+                parts.queue.put_back(rest := request.follow(tuple(arguments)))
                 self._note_chain(rest, before)
                 return
-            request, arguments = request.follow(()), [unwrapped(result)]
+            request = request.follow(())
             name = function.function = request.function
             function.began = now
         run_s, to = now - function.began, request.answer_to

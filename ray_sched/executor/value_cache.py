@@ -189,6 +189,12 @@ class ValueCache:
         except OSError:
             return read()
 
+    def function(self, key: str) -> Lattice | None:
+        """Read a function. Pins load the same ones again and again, and calls wait meanwhile."""
+        found = self.get_many({key: False})[key]
+        assert not isinstance(found, CachedValue)
+        return found
+
     def keys(self) -> list[str]:
         """Return the keys whose values are in files."""
         try:

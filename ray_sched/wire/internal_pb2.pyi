@@ -68,12 +68,14 @@ class Ended(_message.Message):
     def __init__(self, function: _Optional[str] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ...) -> None: ...
 
 class RunTime(_message.Message):
-    __slots__ = ("function", "microseconds")
+    __slots__ = ("function", "microseconds", "is_first")
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     MICROSECONDS_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     function: str
     microseconds: int
-    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ...) -> None: ...
+    is_first: bool
+    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ...) -> None: ...
 
 class SchedulerStatus(_message.Message):
     __slots__ = ("dags", "function_locations")

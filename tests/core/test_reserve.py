@@ -10,7 +10,7 @@ from tests.core.test_waiting_calls import CHAIN, Group
 def group_of(executors):
     group = Group(executors)
     for name in ("short", "a", "b", "c"):
-        group.table.set_run_time(name, 600)
+        group.table.set_run_time(name, 2000)
     return group
 
 

@@ -171,7 +171,7 @@ def test_global_variables_stay() -> None:
 
 
 def test_items_of_one_message_do_not_see_each_other_either(bench: Bench) -> None:
-    functions = Functions(bench.kvs, None)
+    functions = Functions(bench.kvs.get, None)
     bench.register("add", plain(Counter().add))
     bench.register("with a library", lambda library, seen=[]: add_to(seen))
     assert [functions.get("add")(None, 2) for _ in range(3)] == [2, 2, 2]
@@ -188,6 +188,6 @@ def test_an_object_with_a_library_keeps_its_state(bench: Bench) -> None:
             self.calls += 1
             return self.calls
 
-    functions = Functions(bench.kvs, None)
+    functions = Functions(bench.kvs.get, None)
     bench.register("model", (Model, ()))
     assert [functions.get("model")(None) for _ in range(3)] == [1, 2, 3]

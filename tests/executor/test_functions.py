@@ -31,7 +31,7 @@ def loaded_body(number: int) -> bytes:
 
 
 def test_the_least_recently_called_function_without_a_pin_is_removed(bench: Bench) -> None:
-    functions = Functions(bench.kvs, None, unpinned_limit=2)
+    functions = Functions(bench.kvs.get, None, unpinned_limit=2)
     for name in "abcd":
         bench.register(name, lambda library: None)
     functions.pin("a")
@@ -43,7 +43,7 @@ def test_the_least_recently_called_function_without_a_pin_is_removed(bench: Benc
 
 
 def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
-    functions = Functions(bench.kvs, None)
+    functions = Functions(bench.kvs.get, None)
     bench.kvs.put_bytes("funcs/f", loaded_body(1))
     functions.pin("f")
     assert not functions.is_stale("f", loaded_body(1))
@@ -56,7 +56,7 @@ def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
 
 
 def test_a_new_body_that_does_not_load_leaves_the_old_one(bench: Bench) -> None:
-    functions = Functions(bench.kvs, None)
+    functions = Functions(bench.kvs.get, None)
     bench.kvs.put_bytes("funcs/f", loaded_body(1))
     functions.pin("f")
     bench.kvs.put_bytes("funcs/f", b"\x80 no pickle")
@@ -66,7 +66,7 @@ def test_a_new_body_that_does_not_load_leaves_the_old_one(bench: Bench) -> None:
 
 
 def test_missing_and_broken_functions_raise_errors(bench: Bench) -> None:
-    functions = Functions(bench.kvs, None)
+    functions = Functions(bench.kvs.get, None)
     with pytest.raises(FunctionNotFoundError, match="'none'"):
         functions.get("none")
     bench.register("number", 5)
@@ -111,7 +111,7 @@ def test_each_function_has_the_variables_with_which_it_was_registered(
     bench: Bench, programs: Programs
 ) -> None:
     register_scaled(bench, one=1, ten=10)
-    functions = Functions(bench.kvs, None, programs)
+    functions = Functions(bench.kvs.get, None, programs)
     assert [functions.get(name)() for name in ("one", "ten", "one", "ten", "ten")] == [1, 10, 1, 10, 10]
     running = functions.get("one")
     register_scaled(bench, hundred=100)
@@ -122,7 +122,7 @@ def test_each_function_has_the_variables_with_which_it_was_registered(
 
 def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, programs: Programs) -> None:
     register_scaled(bench, one=1, ten=10)
-    functions, lock, results = Functions(bench.kvs, None, programs), threading.Lock(), list[int]()
+    functions, lock, results = Functions(bench.kvs.get, None, programs), threading.Lock(), list[int]()
     has_run = threading.Event()
 
     def work_while(is_waiting: Callable[[], bool]) -> None:
