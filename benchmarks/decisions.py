@@ -17,7 +17,7 @@ from typing import Final
 from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dags import plan_of
+from ray_sched.core.dag_plans import plan_of
 from ray_sched.core.destination import of_one_shot, without_continuation
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor import Status
@@ -49,13 +49,13 @@ def main() -> None:
 
     def call() -> bytes:
         asked = parse(cb.FunctionCall, one_shot)
-        response_id, _ = dispatcher.call(asked, 1.0)
+        response_id, _ = dispatcher.place(asked, 1.0)
         of_one_shot(asked, response_id)
         return accepted(response_id)
 
     def call_dag(dispatcher: Dispatcher, request: bytes) -> bytes:
         asked = parse(cb.DagCall, request)
-        response_id, _ = dispatcher.call_dag(asked, 1.0, 1.6e9)
+        response_id, _ = dispatcher.place_dag(asked, 1.0, 1.6e9)
         without_continuation(asked, response_id)
         return accepted(response_id)
 

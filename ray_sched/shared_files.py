@@ -38,7 +38,7 @@ with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared 
     import fcntl
 
 from ray_sched import pickling, unpickling
-from ray_sched.wire.local import shared_folder
+from ray_sched.wire.datagrams import shared_folder
 
 LARGE_BYTES: Final = 1 << 16
 """Smaller buffers stay in the pickle, and smaller objects in the message."""

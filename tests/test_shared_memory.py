@@ -22,7 +22,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.wire.local import LocalSender, LocalSocket, shared_folder
+from ray_sched.wire.datagrams import DatagramSender, DatagramSocket, shared_folder
 
 IP = "127.0.0.1"
 CONTAINER = ["unshare", "--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc"]
@@ -64,8 +64,8 @@ def use_full_memory() -> None:
             cache.keep("key", lattice, content)
     server.stop()
     if shared_folder() is not None:
-        with closing(LocalSocket(f"tcp://{IP}:5000")) as socket:
-            assert LocalSender().send(f"tcp://{IP}:5000", [b"message"])
+        with closing(DatagramSocket(f"tcp://{IP}:5000")) as socket:
+            assert DatagramSender().send(f"tcp://{IP}:5000", [b"message"])
             assert socket.receive() == [b"message"]
 
 

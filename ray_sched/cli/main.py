@@ -18,7 +18,7 @@ from ray_sched import config_loading
 from ray_sched.config import Config
 from ray_sched.core.programs import is_program
 from ray_sched.errors import RaySchedError
-from ray_sched.sim.options import SimulationCommand, cases, scenario_options
+from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
 _SETTINGS: Final = {

@@ -98,7 +98,7 @@ class Calls:
         self.batches = Batches(connection, self._on_reply)
         self._for_futures = connection.host, self._receive_until, self._cancel
         self._printing = threading.Lock()
-        self.large_values = LargeValues(not is_legacy and connection.is_local)
+        self.large_values = LargeValues(not is_legacy and connection.is_near)
         self._has_files = False
         self.program = uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/programs.py`."""
@@ -128,7 +128,7 @@ class Calls:
         if not self._is_legacy:
             self._check_scheduler(time.monotonic())
 
-    def call(
+    def call_function(
         self,
         name: str,
         args: Sequence[Any],

@@ -19,7 +19,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.session import REACH
+from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
 
 CONNECT_S: Final = 5.0
@@ -82,7 +82,7 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     try:
         began = time.monotonic()
         kvs_address, group = _greet(connection, timeout_s)
-        is_open = relay_port or nesting.home is not None or connection.is_local or not group
+        is_open = relay_port or nesting.home is not None or connection.is_near or not group
         if not is_open and not _is_reached(connection, time.monotonic() - began):
             connection.close()
             ip, relay_port = ports.endpoint(ip, ports.RELAY)

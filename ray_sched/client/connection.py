@@ -32,7 +32,7 @@ from ray_sched.client.link import Link
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.local import PAUSE_S, AnySocket, LocalSender, LocalSocket
+from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSender, DatagramSocket
 from ray_sched.wire.ports import DAG_CALL, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
 from ray_sched.wire.readiness import has_message
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 
 READ_ATTEMPTS: Final = 3
 """How often a request that only reads may be sent."""
-LOCAL_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
-"""Ports that can be reached without ZeroMQ on the scheduler's machine (see `wire/local.py`)."""
+DATAGRAM_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
+"""Ports that can be reached without ZeroMQ on the scheduler's machine (see `wire/datagrams.py`)."""
 BATCH: Final = 256
 """Messages that are taken from one socket before the next one."""
 IDLE_S: Final = 0.5
@@ -120,8 +120,8 @@ class Connection:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
         self._link: Link | None = None
-        self._local_sender: LocalSender | None = None
-        self._local_results: LocalSocket | None = None
+        self._datagram_sender: DatagramSender | None = None
+        self._datagram_results: DatagramSocket | None = None
         own_sockets: list[zmq.Socket[bytes]] = []
         try:
             if relay_port:
@@ -140,8 +140,8 @@ class Connection:
                 self._address = keys.address_with_key(address)
             else:
                 with contextlib.suppress(OSError):
-                    self._local_results = LocalSocket(address)
-                    self._local_sender = LocalSender()
+                    self._datagram_results = DatagramSocket(address)
+                    self._datagram_sender = DatagramSender()
         self._reply_to = self._address.encode()
         self._lock = threading.Lock()
         self._ports: dict[int, _Port] = {}
@@ -169,8 +169,8 @@ class Connection:
         for socket in own_sockets:
             self._watch(socket)
             self._unread[socket] = None  # what came before does not make the descriptor readable
-        if self._local_results is not None:
-            self._watch(self._local_results)
+        if self._datagram_results is not None:
+            self._watch(self._datagram_results)
         self._is_helped = threading.Lock()
         """Held by a thread that receives while it waits. Then the connection's own thread does not receive.
         """
@@ -194,9 +194,11 @@ class Connection:
         return tcp(self._ip, self._relay_port or port)
 
     @property
-    def is_local(self) -> bool:
+    def is_near(self) -> bool:
         """Whether the scheduler runs on this machine, for this user."""
-        return self._local_sender is not None and self._local_sender.reaches(tcp(self._ip, FUNCTION_CALL))
+        return self._datagram_sender is not None and self._datagram_sender.reaches(
+            tcp(self._ip, FUNCTION_CALL)
+        )
 
     # --- sending ---
 
@@ -226,8 +228,8 @@ class Connection:
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
             heapq.heappush(self._deadlines, (deadline, number))
             frames = [number.to_bytes(8, "little"), b"", *parts]
-            local = self._local_sender if port in LOCAL_PORTS else None
-            if local is not None and local.send(tcp(self._ip, port), [self._reply_to, *frames]):
+            datagrams = self._datagram_sender if port in DATAGRAM_PORTS else None
+            if datagrams is not None and datagrams.send(tcp(self._ip, port), [self._reply_to, *frames]):
                 return
             to = self._ports.get(port) or self._connect(port)
             if to.unsent or not to.send(frames):
@@ -264,7 +266,7 @@ class Connection:
         return replied.result()
 
     def has_unaccepted_calls(self) -> bool:
-        return any(request.port in LOCAL_PORTS for request in self._requests.copy().values())
+        return any(request.port in DATAGRAM_PORTS for request in self._requests.copy().values())
 
     def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
         """Wait until there is a reply, or until the time is over."""
@@ -558,7 +560,7 @@ class Connection:
         return connected
 
     def _watch(self, socket: AnySocket) -> None:
-        fd = socket.fileno() if isinstance(socket, LocalSocket) else int(socket.getsockopt(zmq.FD))
+        fd = socket.fileno() if isinstance(socket, DatagramSocket) else int(socket.getsockopt(zmq.FD))
         self._sockets[fd] = socket
         self._epoll.register(fd, READABLE)
 
@@ -580,10 +582,10 @@ class Connection:
             if self._link is not None:
                 self._link.close()
             self._context.destroy(0)
-            if self._local_results is not None:
-                self._local_results.close()
-            if self._local_sender is not None:
-                self._local_sender.close()
+            if self._datagram_results is not None:
+                self._datagram_results.close()
+            if self._datagram_sender is not None:
+                self._datagram_sender.close()
             self._epoll.close()
             if self._own_epoll is not None:
                 self._own_epoll.close()
@@ -597,11 +599,11 @@ def _take_messages(socket: AnySocket, messages: list[list[bytes]], is_alone: boo
 
     `is_alone`: there probably is a single message.
     """
-    is_local = isinstance(socket, LocalSocket)
+    is_datagram = isinstance(socket, DatagramSocket)
     for number in range(BATCH):
-        if is_local and not number:
+        if is_datagram and not number:
             pass  # its descriptor is readable only if there is a message
-        elif (is_local and is_alone) or not has_message(socket):
+        elif (is_datagram and is_alone) or not has_message(socket):
             return False
         try:
             messages.append(receive(socket))

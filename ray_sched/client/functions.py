@@ -214,7 +214,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         options = self._options
         if options.key is not None and isinstance(self._name, Registration):
             options = replace(options, meaning=self._name.meaning)
-        return client.calls.call(
+        return client.calls.call_function(
             name + suffix,
             args,
             keywords,

@@ -1,4 +1,5 @@
-"""The one connection of a client that accepts none: it leads to the group's relay (see `wire/session.py`)."""
+"""The one connection of a client that accepts none: it leads to the group's relay (see
+`wire/relay_protocol.py`)."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ import zmq
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import RELAY, tcp
 from ray_sched.wire.readiness import has_message
-from ray_sched.wire.session import (
+from ray_sched.wire.relay_protocol import (
     FROM_SCHEDULER,
     GOODBYE,
     HELLO,

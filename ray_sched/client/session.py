@@ -30,7 +30,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
-from ray_sched.kvs.parts import PART_BYTES
+from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
@@ -116,7 +116,7 @@ class Session:
             known = self.calls.renewals.number, piece.name
             # Meanwhile, so that executors on this machine need not read it from the store.
             offer = threading.Thread(
-                target=shared_files.offer if self._connection.is_local else None, args=piece
+                target=shared_files.offer if self._connection.is_near else None, args=piece
             )
             offer.start()
             self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)

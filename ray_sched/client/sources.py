@@ -1,7 +1,7 @@
 """The source files of the program's own modules, which executors import.
 
 They travel once for each content, as a function that expires: a ZIP archive with the files and a `Manifest`.
-`executor/programs.py` unpacks it.
+`executor/program_modules.py` unpacks it.
 """
 
 from __future__ import annotations

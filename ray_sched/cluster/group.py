@@ -40,7 +40,7 @@ _EXECUTORS: Final = "executors"
 PARTS: Final = {
     names.KVS: "ray_sched.control.kvs:KvsActor",
     names.STATS: "ray_sched.control.stats:StatsActor",
-    names.POLICY: "ray_sched.control.policy:PolicyActor",
+    names.POLICY: "ray_sched.control.pin_policy:PolicyActor",
     names.SCHEDULER: "ray_sched.control.scheduler:SchedulerActor",
     names.GOSSIP: "ray_sched.control.gossip:GossipActor",
     names.INGRESS: "ray_sched.ingress.actor:IngressActor",

@@ -1,4 +1,4 @@
-"""The Ray cluster of a group: a local one that is started for it, or an existing one."""
+"""The Ray cluster of a group: one that is started for it, or an existing one."""
 
 from __future__ import annotations
 

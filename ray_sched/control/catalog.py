@@ -26,7 +26,7 @@ from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import PinResult
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
-from ray_sched.core.dags import Limits
+from ray_sched.core.dag_plans import Limits
 from ray_sched.core.history import REQUEST, Ring
 from ray_sched.core.pins import Pin, pin_requests
 from ray_sched.core.registry import (

@@ -205,7 +205,8 @@ class SchedulerActor:
     def call(self, name: str, *args: Any, timeout_s: float | None = None) -> RemoteValue:
         """Call a function, and return its result. Raises the same errors as the client."""
         return _wait_for(
-            self._client.calls.call(name, args, timeout_s=self._config.constants.request_timeout_s), timeout_s
+            self._client.calls.call_function(name, args, timeout_s=self._config.constants.request_timeout_s),
+            timeout_s,
         )
 
     @ray.method(concurrency_group="api")

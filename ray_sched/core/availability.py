@@ -3,7 +3,7 @@
 - Executors of ray_sched report their load. They have room while their unfinished runs take less than
   `ROOM_US` together: an idle executor always does, a busy one only if its runs are known to be short.
 - Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
-  function (in local mode always). After the call they are free again with their next status.
+  function (without a management node always). After the call they are free again with their next status.
 - An overloaded executor is left out while others are available. It reported more than
   `policy.max_utilization` within `policy.window_s`, was sent more than `policy.max_recent_calls` within that
   time, or is suspected because messages to it could not be sent.
@@ -47,7 +47,7 @@ class Availability:
 
     def __init__(self, config: Config) -> None:
         self._policy = config.policy
-        self._local = config.standalone
+        self._is_standalone = config.standalone
         self.executors: dict[Address, Executor] = {}
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
@@ -170,7 +170,7 @@ class Availability:
         return [
             executor
             for executor in self.executors.values()
-            if executor.kind == kind and (executor.reports or self._local or not executor.functions)
+            if executor.kind == kind and (executor.reports or self._is_standalone or not executor.functions)
         ]
 
     def book(self, executor: Executor) -> None:
@@ -179,7 +179,7 @@ class Availability:
 
     def _is_free(self, executor: Executor) -> bool:
         # Executors that are only known from other schedulers may be gone.
-        return executor.reported and not executor.reports and (self._local or not executor.functions)
+        return executor.reported and not executor.reports and (self._is_standalone or not executor.functions)
 
     def _update_free(self, executor: Executor) -> None:
         self._set_free(executor, self._is_free(executor))

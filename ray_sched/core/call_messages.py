@@ -1,7 +1,7 @@
 """Writes the messages that executors get for a call.
 
 The fields that a DAG call adds are serialized once for all of its functions. Those that depend on the DAG
-alone were serialized before (`core.dags.Plan`).
+alone were serialized before (`core.dag_plans.Plan`).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
-from ray_sched.core.dags import Plan
+from ray_sched.core.dag_plans import Plan
 from ray_sched.core.executor import Address, Executor
 from ray_sched.core.policies import Request
 from ray_sched.core.references import may_refer, references_of

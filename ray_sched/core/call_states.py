@@ -34,7 +34,7 @@ TRANSITIONS: Final[dict[tuple[CallState | None, CallState], tuple[str, str]]] = 
     (NEW, CallState.DONE): ("core/dispatch.py", "the call is refused"),
     (CallState.QUEUED, CallState.SENT): ("core/dispatch.py", "an executor has room"),
     (CallState.QUEUED, CallState.DONE): ("ingress/handler.py", "it is cancelled, or can no longer run"),
-    (CallState.SENT, CallState.RUNNING): ("core/executor_queue.py", "its function is next"),
+    (CallState.SENT, CallState.RUNNING): ("core/executing/run_queue.py", "its function is next"),
     (CallState.SENT, CallState.DONE): ("executor/run_thread.py", "it expires, or goes back to its client"),
     (CallState.RUNNING, CallState.DONE): ("executor/answers.py", "the result or the error is sent"),
     (CallState.SENT, CallState.LOST): ("core/lost_calls.py", "its executor or the Ingress ended"),

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final
 
 from ray_sched.core.availability import LONG_US
-from ray_sched.core.dags import Plan
+from ray_sched.core.dag_plans import Plan
 from ray_sched.core.executor import Executor
 from ray_sched.core.executor_table import ExecutorPool, ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable

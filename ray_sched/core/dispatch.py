@@ -22,7 +22,7 @@ from ray_sched.core.call_messages import (
     with_temporary_key,
 )
 from ray_sched.core.choice import Choice
-from ray_sched.core.dags import Plan
+from ray_sched.core.dag_plans import Plan
 from ray_sched.core.destination import Destination, of_one_shot
 from ray_sched.core.executor import Address, Executor
 from ray_sched.core.executor_table import COUNT_MASK, ExecutorTable
@@ -118,7 +118,7 @@ class Dispatcher:
 
     # --- new calls ---
 
-    def call(
+    def place(
         self, call: cb.FunctionCall, now: float, client: Client = b"", message: bytes = b""
     ) -> Dispatched:
         """Place a one-shot call, or let it wait. `message` is the serialized call, if the caller has it.
@@ -163,7 +163,7 @@ class Dispatcher:
         executor.client = client
         return self._send_call(name, id, key, message, executor, now, now)
 
-    def call_dag(
+    def place_dag(
         self, call: cb.DagCall, now: float, unix_s: float, call_id: str = "", client: Client = b""
     ) -> Dispatched:
         """Place every function of a DAG call, or let the call wait. Raises NoSuchDagError,
@@ -204,7 +204,7 @@ class Dispatcher:
         if plan is not None:
             for position, _ in plan.sources:
                 call.function_args[plan.names[position]].values.append(result)
-        return self.call_dag(call, now, unix_s, continuation.id)
+        return self.place_dag(call, now, unix_s, continuation.id)
 
     # --- waiting calls ---
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from ray_sched.core.dags import Plan
+from ray_sched.core.dag_plans import Plan
 from ray_sched.core.executor import Executor
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable

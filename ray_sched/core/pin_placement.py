@@ -1,7 +1,7 @@
 """Which executor a pin goes to.
 
 - A function goes to a free executor of its kind that has room for it.
-- Where executors hold several functions, as in local mode, the one with the fewest gets the next.
+- Where executors hold several functions, as without a management node, the one with the fewest gets the next.
 - Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
   the one with the most room.
 - Executors of the original Cloudburst restart when they are told to unpin a function, which takes seconds. So

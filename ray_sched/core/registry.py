@@ -14,7 +14,7 @@ import unicodedata
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.core.dags import LIMITS, Limits, validate_dag
+from ray_sched.core.dag_plans import LIMITS, Limits, validate_dag
 from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.core.availability import LONG_US, Availability
-from ray_sched.core.dags import Plan
+from ray_sched.core.dag_plans import Plan
 from ray_sched.core.executor import Executor
 from ray_sched.core.waiting_calls import WaitingCalls
 from ray_sched.wire.kinds import CPU

@@ -18,10 +18,10 @@ from ray_sched.cluster.messages import ExecutorInfo
 from ray_sched.cluster.names import executor_role
 from ray_sched.cluster.runtime_folder import runtime_folder
 from ray_sched.config import Config
+from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.core.lost_calls import OpenCalls
-from ray_sched.core.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor import child_processes, memory_guard
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 

@@ -18,12 +18,12 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from ray_sched.core.destination import RESULTS, Destination
-from ray_sched.core.executor_events import Fail
+from ray_sched.core.executing.events import Fail
 from ray_sched.core.programs import first_id
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
+from ray_sched.executor.call_history import History
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.held_results import HeldResults
-from ray_sched.executor.history import History
 from ray_sched.executor.outbox import Outbox
 from ray_sched.executor.prints import Prints
 from ray_sched.kvs.client import KvsClient

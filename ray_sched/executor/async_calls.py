@@ -2,9 +2,9 @@
 
 1. A call counts as the executor's load until it waits for the first time.
 2. With `executor.max_async_calls` calls of one depth, only deeper calls have room (see `client/nesting.py`).
-3. The process belongs to one program at a time (see `programs.py`). Each step of a task gives it to the
-   task's program. So tasks pause while a plain function of another program runs. Such a function starts only
-   if it is known to be short. Otherwise the executor takes no further calls until its tasks have ended.
+3. The process belongs to one program at a time (see `program_modules.py`). Each step of a task gives it to
+   the task's program. So tasks pause while a plain function of another program runs. Such a function starts
+   only if it is known to be short. Otherwise the executor takes no further calls until its tasks have ended.
 4. A call is stopped by cancelling its task. The process ends only if the task does not.
 """
 
@@ -24,11 +24,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ray_sched.client import nesting
-from ray_sched.core.executor_events import CallRequest
-from ray_sched.core.executor_load import ExecutorLoad
+from ray_sched.core.executing.events import CallRequest
+from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.calling import Failed, StoppedError
-from ray_sched.executor.programs import Programs, State
+from ray_sched.executor.program_modules import Programs, State
 
 SHORT_S: Final = 0.01
 STOP_S: Final = 5.0

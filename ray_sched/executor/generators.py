@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Generator, Iterator
 from typing import Any, Final
 
 from ray_sched.client import nesting
-from ray_sched.core.executor_events import CallRequest
+from ray_sched.core.executing.events import CallRequest
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.core.registry import is_private
 from ray_sched.errors import NoResourcesError

@@ -18,7 +18,7 @@ import zmq
 from ray_sched.client.future import payload_of
 from ray_sched.core.cached_keys import CACHED_KEYS
 from ray_sched.core.lost_calls import DoneCalls
-from ray_sched.executor.functions import PREFIX
+from ray_sched.executor.loaded_functions import PREFIX
 from ray_sched.executor.parts import LINGER_MS, FunctionsChanged, Parts
 from ray_sched.executor.run_thread import RunThread
 from ray_sched.executor.time_limits import TimeLimits

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from ray_sched.core.executor_events import DagRequest, KeysExist, Request, TriggerArrived
+from ray_sched.core.executing.events import DagRequest, KeysExist, Request, TriggerArrived
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient

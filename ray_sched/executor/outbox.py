@@ -39,9 +39,9 @@ class Outbox:
         if not sent:
             raise NoResourcesError(f"{address} is not taking more messages")
 
-    def is_local(self, address: str) -> bool:
+    def is_near(self, address: str) -> bool:
         """Return whether the receiver runs on this machine."""
-        return self._sockets.is_local(address)
+        return self._sockets.is_near(address)
 
     def close(self, linger_ms: int) -> None:
         """Close all sockets. Messages that wait in them are sent within `linger_ms`, or dropped."""

@@ -19,7 +19,7 @@ from ray_sched.client.future import payload_of
 from ray_sched.cluster.runtime_folder import runtime_file, runtime_folder
 from ray_sched.config import Config
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     CallArrived,
     Event,
     KeysExist,
@@ -27,22 +27,22 @@ from ray_sched.core.executor_events import (
     ScheduleArrived,
     TriggerArrived,
 )
-from ray_sched.core.executor_load import ExecutorLoad
-from ray_sched.core.executor_queue import ExecutorQueue, Key
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.run_log import NOT_STARTED
+from ray_sched.core.executing.run_queue import ExecutorQueue, Key
 from ray_sched.core.programs import CancelledCalls
-from ray_sched.core.run_log import NOT_STARTED
 from ray_sched.core.unreceived_calls import can_be_returned, unreceived
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor import held_results, memory_guard, received_numbers
 from ray_sched.executor.answers import Answers
 from ray_sched.executor.async_calls import AsyncCalls
-from ray_sched.executor.functions import PREFIX, Functions
+from ray_sched.executor.call_history import History
 from ray_sched.executor.generators import Generators
-from ray_sched.executor.history import History
+from ray_sched.executor.loaded_functions import PREFIX, Functions
 from ray_sched.executor.missing_keys import MissingKeys
 from ray_sched.executor.outbox import Outbox
 from ray_sched.executor.prints import Prints
-from ray_sched.executor.programs import Programs
+from ray_sched.executor.program_modules import Programs
 from ray_sched.executor.receiver import Receiver
 from ray_sched.executor.reports import Reports
 from ray_sched.executor.runner import Runner

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import Any, Final, TextIO
 
 from ray_sched.client import nesting
-from ray_sched.core.executor_events import Request
+from ray_sched.core.executing.events import Request
 from ray_sched.core.programs import first_id
 from ray_sched.core.registry import GENERATED_MARK, is_private
 from ray_sched.errors import RaySchedError

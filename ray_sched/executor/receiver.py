@@ -16,9 +16,9 @@ from typing import Final
 import zmq
 from google.protobuf.message import DecodeError
 
-from ray_sched.core.dags import BEGIN
+from ray_sched.core.dag_plans import BEGIN
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     CallArrived,
     DepartArrived,
     Event,
@@ -33,7 +33,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.local import PAUSE_S, AnySocket, LocalSocket
+from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSocket
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, has_message
 from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, receive
@@ -156,10 +156,10 @@ class Receiver:
                 self._takers[socket] = take
                 if keys is None and base in work:
                     with contextlib.suppress(OSError):  # without shared memory, all comes over ZeroMQ
-                        local = LocalSocket(f"tcp://{ip}:{layout.port(base, tid)}")
-                        self._takers[local] = take
-                        self._work.append(local)
-                        self._calls.append(local)
+                        datagrams = DatagramSocket(f"tcp://{ip}:{layout.port(base, tid)}")
+                        self._takers[datagrams] = take
+                        self._work.append(datagrams)
+                        self._calls.append(datagrams)
                 if base == layout.user_message:
                     self._messages = socket
                     self._messages_changed.register(int(socket.getsockopt(zmq.FD)), select.EPOLLIN)
@@ -282,7 +282,7 @@ class Receiver:
         """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
         for number in range(BATCH):
             try:
-                if number == 1 and self._was_idle and isinstance(socket, LocalSocket):
+                if number == 1 and self._was_idle and isinstance(socket, DatagramSocket):
                     return True  # run this call before looking for more
                 if number == 1 and not has_message(socket):
                     return True
@@ -325,7 +325,7 @@ class Receiver:
                 return
             self._closed = True
             for socket in [*self._takers, *self._monitors]:
-                if not isinstance(socket, LocalSocket):
+                if not isinstance(socket, DatagramSocket):
                     with contextlib.suppress(zmq.ContextTerminated):
                         socket.disable_monitor()
                 socket.close(0)

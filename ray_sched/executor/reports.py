@@ -16,7 +16,7 @@ from typing import Any, Final
 import zmq
 
 from ray_sched.config import Config
-from ray_sched.core.executor_load import ExecutorLoad, Utilization
+from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.pins import answer_name
 from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings

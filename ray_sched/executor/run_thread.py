@@ -18,7 +18,7 @@ from typing import Final
 from ray_sched.client import nesting
 from ray_sched.client.remote_errors import kind_of
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     CallRequest,
@@ -37,9 +37,9 @@ from ray_sched.core.executor_events import (
     TriggerArrived,
     Work,
 )
+from ray_sched.core.executing.run_log import NOT_STARTED, RETURNED
 from ray_sched.core.history import serving
 from ray_sched.core.programs import program_of
-from ray_sched.core.run_log import NOT_STARTED, RETURNED
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor import saved_runs
 from ray_sched.executor.answers import ENDED

@@ -22,9 +22,9 @@ from ray_sched.client import spans
 from ray_sched.client.remote_errors import kind_of, parts_of, place_of
 from ray_sched.client.shared_values import gone
 from ray_sched.client.state import set_lattice
-from ray_sched.core.dags import BEGIN
+from ray_sched.core.dag_plans import BEGIN
 from ray_sched.core.destination import SHARED_VALUES, Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     CallRequest,
     DagRequest,
     KeysExist,
@@ -33,13 +33,14 @@ from ray_sched.core.executor_events import (
     Sink,
     TriggerArrived,
 )
-from ray_sched.core.executor_load import ExecutorLoad
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.run_log import CANCELLED, RETURNED, RunLog
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.core.registry import SEVERAL, is_private
-from ray_sched.core.run_log import CANCELLED, RETURNED, RunLog
 from ray_sched.errors import BadMessageError, ExecutionError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.answers import LONG_CALL_S, MAX_KEPT_BYTES, NOT_FOUND, Answers
 from ray_sched.executor.async_calls import AsyncCalls
+from ray_sched.executor.call_history import History
 from ray_sched.executor.calling import (
     UNFINISHED,
     BadArgumentsError,
@@ -57,10 +58,9 @@ from ray_sched.executor.calling import (
     unwrapped,
 )
 from ray_sched.executor.dependencies import Dependencies
-from ray_sched.executor.functions import Functions
 from ray_sched.executor.generators import Generators
-from ray_sched.executor.history import History
-from ray_sched.executor.lattices import clock_of, revealed
+from ray_sched.executor.lattice_values import clock_of, revealed
+from ray_sched.executor.loaded_functions import Functions
 from ray_sched.executor.missing_keys import MissingKeys
 from ray_sched.executor.outbox import Outbox
 from ray_sched.executor.prints import Prints
@@ -526,7 +526,7 @@ class Runner:
         caller = to.reply_to if to is not None and not to.is_stored else ""
         by_name = is_private(request.function) and to is not None and not to.is_stored
         is_large = bool(caller) and may_be_large(result)
-        is_near = is_large and self._outbox.is_local(caller)
+        is_near = is_large and self._outbox.is_near(caller)
         with self._unlocked:
             if is_near or (is_large and request.origin):
                 value = pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))

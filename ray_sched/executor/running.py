@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from ray_sched.core.executor_events import Request, Run
-from ray_sched.core.executor_load import ExecutorLoad
-from ray_sched.executor.programs import Programs, State
+from ray_sched.core.executing.events import Request, Run
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.executor.program_modules import Programs, State
 
 
 @dataclass(eq=False, slots=True)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.client import nesting
-from ray_sched.core.executor_events import CallRequest, DagRequest, Request
+from ray_sched.core.executing.events import CallRequest, DagRequest, Request
 from ray_sched.core.programs import program_of
 from ray_sched.core.references import may_refer
 from ray_sched.executor.answers import LONG_CALL_S

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.core.run_log import ALL, CANCELLED
+from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor import saved_runs
 from ray_sched.executor.answers import LONG_CALL_S
 from ray_sched.executor.calling import StoppedError

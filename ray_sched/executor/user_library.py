@@ -11,7 +11,7 @@ from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.request_builders import check_name
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State, set_lattice
 from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError
-from ray_sched.executor.lattices import revealed
+from ray_sched.executor.lattice_values import revealed
 from ray_sched.executor.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
 from ray_sched.values import PROTOCOL, dumps

@@ -28,7 +28,7 @@ from ray_sched.errors import FunctionNotFoundError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
-from ray_sched.wire.local import address_path
+from ray_sched.wire.datagrams import address_path
 
 SMALL_BYTES: Final = 1 << 12
 MAX_KEYS: Final = 10_000

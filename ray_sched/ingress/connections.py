@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import zmq
 
-from ray_sched.wire.local import AnySocket
+from ray_sched.wire.datagrams import AnySocket
 from ray_sched.wire.sockets import DONTWAIT, MONITOR_EVENT, receive, receive_part
 
 

@@ -26,11 +26,11 @@ from ray_sched.core.call_counts import CallCounts
 from ray_sched.core.call_messages import CALL, SCHEDULE
 from ray_sched.core.destination import Destination, Plain
 from ray_sched.core.dispatch import Dispatcher
+from ray_sched.core.executing.run_log import NOT_STARTED
 from ray_sched.core.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.lost_calls import LostCallDetector
 from ray_sched.core.pins import parse_answer_name
-from ray_sched.core.run_log import NOT_STARTED
 from ray_sched.core.unreceived_calls import can_be_returned, unreceived
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, Outcome

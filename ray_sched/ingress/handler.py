@@ -21,16 +21,16 @@ from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply
 from ray_sched.config import Config
 from ray_sched.core.arrivals import Arrivals
 from ray_sched.core.call_messages import CALL
-from ray_sched.core.dags import Plan, plan_of
+from ray_sched.core.dag_plans import Plan, plan_of
 from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
 from ray_sched.core.dispatch import Dispatched, Dispatcher
+from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.core.executor import Address
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
 from ray_sched.core.policies import load_policy
 from ray_sched.core.programs import Program, Programs, detached, is_program, program_of
-from ray_sched.core.run_log import CANCELLED
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.waiting_calls import WaitingCall
@@ -256,7 +256,7 @@ class CallHandler:
             body = b""  # the call has changed
         self.counts["calls"] += 1
         try:
-            dispatched = self._dispatcher.call(call, now, client, body)
+            dispatched = self._dispatcher.place(call, now, client, body)
         except RaySchedError:
             self._once.forget(call)
             raise
@@ -278,7 +278,7 @@ class CallHandler:
             return reply
         self.counts["dag_calls"] += 1
         try:
-            dispatched = self._dispatcher.call_dag(call, now, time.time(), client=peer[1][0])
+            dispatched = self._dispatcher.place_dag(call, now, time.time(), client=peer[1][0])
         except RaySchedError:
             self._once.forget(call)
             raise
@@ -299,7 +299,7 @@ class CallHandler:
         try:
             if len(body) > self._max_name_bytes:
                 check_names(self._max_name_bytes, call.name, call.response_key)
-            dispatched = self._dispatcher.call(call, now, message=body)
+            dispatched = self._dispatcher.place(call, now, message=body)
         except RaySchedError as error:
             self._fail_pushed(ports.CALL_QUEUE, body, error)
             raise

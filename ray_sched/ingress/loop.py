@@ -56,7 +56,7 @@ from ray_sched.record_file import PendingRecords
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.local import AnySocket, LocalSocket
+from ray_sched.wire.datagrams import AnySocket, DatagramSocket
 from ray_sched.wire.readiness import Readiness
 from ray_sched.wire.sockets import bind, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
@@ -196,7 +196,7 @@ class IngressLoop:
             yield port, self._bound(zmq.ROUTER if port.has_replies else zmq.PULL, port)
             if self._keys is None and port.number in (ports.FUNCTION_CALL, ports.DAG_CALL, ports.STATUS):
                 with contextlib.suppress(OSError):  # without shared memory, everything comes over ZeroMQ
-                    yield port, LocalSocket(ports.tcp(self._config.address, port.number))
+                    yield port, DatagramSocket(ports.tcp(self._config.address, port.number))
 
     def _serve(self, port: int, socket: AnySocket) -> None:
         """Handle the requests of a port."""
@@ -205,12 +205,12 @@ class IngressLoop:
             ports.FUNCTION_CALL: self.calls.on_call,
             ports.DAG_CALL: self.calls.on_dag_call,
         }
-        if not isinstance(socket, LocalSocket):
+        if not isinstance(socket, DatagramSocket):
             socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handle = handlers.get(port) or partial(self._forwarding.forward, port)
         receive: Callable[[AnySocket], list[bytes]] = receive_request
         if port == ports.CONNECT:
-            assert not isinstance(socket, LocalSocket)
+            assert not isinstance(socket, DatagramSocket)
             self._connections = Connections(socket)
             self._handlers[self._connections.events] = self._on_connections_closed
             receive = self._connections.receive_request
@@ -305,7 +305,7 @@ class IngressLoop:
     def _close(self, sockets: Iterable[AnySocket]) -> None:
         """Free the ports."""
         for socket in sockets:
-            if isinstance(socket, LocalSocket):
+            if isinstance(socket, DatagramSocket):
                 socket.close()
         self._authenticator.close()
         self._context.destroy(0)

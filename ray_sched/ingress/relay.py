@@ -3,7 +3,7 @@
 A session is a client's second half. It has the sockets that the client would have itself: one for each port
 of the scheduler that it uses, one for results, and two for answers of the key-value store. So the
 scheduler, the executors and the store treat it as any client, with the same rules for each port.
-`wire/session.py` describes the messages between the halves.
+`wire/relay_protocol.py` describes the messages between the halves.
 
 The relay never looks into messages. It has a thread of its own, in the process of the StatsReporter, which
 has little to do.
@@ -28,7 +28,7 @@ from ray_sched.wire import ports
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import CLIENTS, FROM_EXECUTORS, FROM_GROUP, MAX_VALUE_BYTES
 from ray_sched.wire.readiness import Readiness
-from ray_sched.wire.session import (
+from ray_sched.wire.relay_protocol import (
     FROM_ROUTING,
     FROM_SCHEDULER,
     FROM_STORE,

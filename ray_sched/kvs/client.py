@@ -24,9 +24,9 @@ from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError
 from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, Send
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
-from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
 from ray_sched.kvs.timestamps import Timestamps
+from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import (
@@ -36,7 +36,7 @@ from ray_sched.wire.ports import (
     KVS_CLIENT_RESPONSE,
     MAX_VALUE_BYTES,
 )
-from ray_sched.wire.session import FROM_ROUTING, FROM_STORE
+from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
 from ray_sched.wire.sockets import PushSockets, bind_pull, is_taken, receive_batch
 from ray_sched.wire.waker import Waker
 

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice, type_name
-from ray_sched.kvs.parts import NoTransferError
+from ray_sched.kvs.value_parts import NoTransferError
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
 from ray_sched.wire.ports import KVS_ROUTING, tcp

@@ -26,10 +26,10 @@ from google.protobuf.message import Message
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.parts import PART_BYTES, LargeLWW, NoTransferError, split
 from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.store_file import DiskFullError
 from ray_sched.kvs.transfers import Downloads, Uploads
+from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, NoTransferError, split
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse

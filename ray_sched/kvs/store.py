@@ -21,9 +21,9 @@ from ray_sched.core.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
-from ray_sched.kvs.parts import PART_BYTES, LargeLWW, split
 from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile
-from ray_sched.kvs.stored_values import Single, StoredValue, empty_value
+from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, split
+from ray_sched.kvs.value_rows import Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
 
 logger = logging.getLogger(__name__)

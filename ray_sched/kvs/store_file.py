@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.parts import LargeLWW
+from ray_sched.kvs.value_parts import LargeLWW
 
 APPLICATION_ID: Final = 0x52534B56
 """Marks a SQLite file as ours ("RSKV")."""

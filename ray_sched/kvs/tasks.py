@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.kvs.exchange import Exchange, Operation, Results
 from ray_sched.kvs.lattices import LWW, Lattice
-from ray_sched.kvs.parts import NoTransferError, join
+from ray_sched.kvs.value_parts import NoTransferError, join
 
 T = TypeVar("T")
 Steps = Generator[Operation | Iterator[Operation], None, T]

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from ray_sched.kvs.lattices import LWW, Lattice
-from ray_sched.kvs.parts import LargeLWW, NoTransferError, join
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.value_parts import LargeLWW, NoTransferError, join
 from ray_sched.wire import anna_pb2 as anna
 
 IDLE_S: Final = 60.0

@@ -14,8 +14,8 @@ from ray_sched.config import Config
 from ray_sched.core.executor import Address
 from ray_sched.core.scaling import Placed, Scaling
 from ray_sched.sim.clock import Clock
-from ray_sched.sim.executor import SimulatedExecutor
-from ray_sched.sim.group import SimulatedGroup
+from ray_sched.sim.simulated_executor import SimulatedExecutor
+from ray_sched.sim.simulated_group import SimulatedGroup
 from ray_sched.wire.kinds import CPU
 
 PERIOD_S: Final = 1.0

@@ -13,10 +13,10 @@ from ray_sched.core.executor import Address, Status
 from ray_sched.reference import CloudburstReference
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.elastic import PERIOD_S, ElasticNodes
-from ray_sched.sim.executor import Cache, SimulatedExecutor
-from ray_sched.sim.group import Call, SimulatedGroup
 from ray_sched.sim.outcome import Outcome
 from ray_sched.sim.scenario import Scenario
+from ray_sched.sim.simulated_executor import Cache, SimulatedExecutor
+from ray_sched.sim.simulated_group import Call, SimulatedGroup
 from ray_sched.sim.traffic import Arrival, arrivals
 from ray_sched.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb

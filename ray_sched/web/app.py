@@ -21,7 +21,7 @@ from ray_sched.client import spans
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
-from ray_sched.web import metrics
+from ray_sched.web import prometheus_text
 from ray_sched.web.access import Access
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import Call, HttpCalls, dag_call, function_call
@@ -131,7 +131,7 @@ class _Pages:
         if traceparent := request.headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.call(call, timeout_s, request.headers.get("accept", ""))
+            return await self._calls.respond(call, timeout_s, request.headers.get("accept", ""))
         call_id = await self._calls.start(call)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
@@ -185,7 +185,9 @@ class _Pages:
     async def metrics(self, request: Request) -> Response:
         found = await self._ask(self._view.samples)
         samples = [sample for own in found.values() for sample in own]
-        return Response(metrics.as_text(self._view.name, samples), media_type=metrics.MEDIA_TYPE)
+        return Response(
+            prometheus_text.as_text(self._view.name, samples), media_type=prometheus_text.MEDIA_TYPE
+        )
 
     async def openapi(self, request: Request) -> Response:
         return JSONResponse(await self._ask(self._described))

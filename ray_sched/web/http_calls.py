@@ -24,8 +24,8 @@ from ray_sched.client.replies import response_in
 from ray_sched.client.streams import Items
 from ray_sched.config import Config
 from ray_sched.core.destination import ONCE
+from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.core.registry import arguments_of
-from ray_sched.core.run_log import CANCELLED
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.values import error_in
@@ -203,7 +203,7 @@ class HttpCalls:
         """As `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
 
-    async def call(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
+    async def respond(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
         """Call, and return the answer with the result, or with the items of a generator.
 
         A call that has not started after `timeout_s` seconds is cancelled. Raises ProblemError.

@@ -28,7 +28,7 @@ DAG_CREATE: Final = 5004
 DAG_CALL: Final = 5005
 DAG_DELETE: Final = 5006
 RELAY: Final = 5009
-"""For clients that accept no connections: everything goes through this port (`wire/session.py`)."""
+"""For clients that accept no connections: everything goes through this port (`wire/relay_protocol.py`)."""
 
 # Messages without a reply.
 CALL_QUEUE: Final = 4999

@@ -23,7 +23,7 @@ import zmq.backend
 
 from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.local import AnySocket, LocalSender, LocalSocket
+from ray_sched.wire.datagrams import AnySocket, DatagramSender, DatagramSocket
 from ray_sched.wire.ports import tcp
 
 HIGH_WATER_MARK: Final = 10_000
@@ -52,7 +52,7 @@ receive_part: Final = zmq.backend.Socket.recv
 
 def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
     """Return all parts of the next message, after the parts in `first`. Raises zmq.Again if there is none."""
-    if isinstance(socket, LocalSocket):
+    if isinstance(socket, DatagramSocket):
         return socket.receive()
     frames = [*first]
     while True:
@@ -65,7 +65,7 @@ def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
 
 def receive_request(socket: AnySocket) -> list[bytes]:
     """As `receive`, for a ROUTER socket: its first part, the sender's identity, is never the last one."""
-    if isinstance(socket, LocalSocket):
+    if isinstance(socket, DatagramSocket):
         return socket.receive()
     return receive(socket, receive_part(socket, DONTWAIT))
 
@@ -165,7 +165,7 @@ class PushSockets:
         self._keys = keys
         self._evicted_linger_ms = evicted_linger_ms
         self._only_connected = only_connected
-        self._local = LocalSender() if keys is None and not only_connected else None
+        self._datagrams = DatagramSender() if keys is None and not only_connected else None
         self._evicted_at: deque[float] = deque(maxlen=MAX_LINGERING)
         """When the latest lingering sockets were evicted."""
         self._freed_at = -math.inf
@@ -182,7 +182,7 @@ class PushSockets:
         Returns False if the socket's queue is full or the process has no room for another socket. Raises
         BadMessageError if the address is not valid.
         """
-        if self._local is not None and self._local.send(address, parts):
+        if self._datagrams is not None and self._datagrams.send(address, parts):
             return True
         socket = self._socket(address)
         if socket is None:
@@ -198,8 +198,8 @@ class PushSockets:
     def send_all(self, address: str, messages: Iterable[bytes]) -> int:
         """Send messages of one part in order. Returns how many the socket took."""
         messages, sent = list(messages), 0
-        if self._local is not None:
-            while sent < len(messages) and self._local.send(address, (messages[sent],)):
+        if self._datagrams is not None:
+            while sent < len(messages) and self._datagrams.send(address, (messages[sent],)):
                 sent += 1
             if sent == len(messages):
                 return sent
@@ -214,9 +214,9 @@ class PushSockets:
             pass
         return sent
 
-    def is_local(self, address: str) -> bool:
+    def is_near(self, address: str) -> bool:
         """Return whether the receiver runs on this machine, for this user."""
-        return self._local is not None and self._local.reaches(address)
+        return self._datagrams is not None and self._datagrams.reaches(address)
 
     def has_room(self, address: str) -> bool:
         """Return whether the address's socket takes another message. True if there is no socket yet."""
@@ -234,8 +234,8 @@ class PushSockets:
 
     def close(self, linger_ms: int = 0) -> None:
         """Close all sockets. They may go on sending what waits in them for `linger_ms`."""
-        if self._local is not None:
-            self._local.close()
+        if self._datagrams is not None:
+            self._datagrams.close()
         while self._sockets:
             self._sockets.popitem()[1][0].close(linger_ms)
 

@@ -76,7 +76,7 @@ def test_a_call_that_did_not_start_uses_up_no_retry(scheduler: FakeScheduler, ex
 
 @pytest.fixture
 def scheduler_is_local(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Connection, "is_local", True)
+    monkeypatch.setattr(Connection, "is_near", True)
 
 
 def is_readable(value: cb.Value) -> bool:

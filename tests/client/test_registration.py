@@ -16,7 +16,7 @@ from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.core.registry import SEVERAL
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.parts import PART_BYTES
+from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import STORED

@@ -13,9 +13,9 @@ from ray_sched.core.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice, SingleCausal
-from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from tests.dags import dag

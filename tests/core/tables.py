@@ -7,7 +7,7 @@ from typing import Any
 
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dags import plan_of
+from ray_sched.core.dag_plans import plan_of
 from ray_sched.core.dispatch import Dispatcher
 from ray_sched.core.executor import Address, Status
 from ray_sched.core.executor_table import ExecutorTable

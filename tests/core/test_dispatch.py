@@ -29,9 +29,9 @@ class Setting(Scheduler):
     def call(self, is_dag: bool) -> set[int]:
         """Return the executors that get a message; none if the call waits."""
         if is_dag:
-            _, sends = self.dispatcher.call_dag(DAG_CALL, NOW, UNIX)
+            _, sends = self.dispatcher.place_dag(DAG_CALL, NOW, UNIX)
         else:
-            _, sends = self.dispatcher.call(ONE_SHOT, NOW)
+            _, sends = self.dispatcher.place(ONE_SHOT, NOW)
         return {executor.tid for executor, _, _ in sends}
 
 
@@ -53,7 +53,7 @@ def test_a_one_shot_call_is_refused_if_no_executor_could_ever_run_it(known: Stat
 
 def test_a_call_without_a_name_is_refused() -> None:
     with pytest.raises(BadMessageError):
-        Setting().dispatcher.call(cb.FunctionCall(), NOW)
+        Setting().dispatcher.place(cb.FunctionCall(), NOW)
 
 
 def test_a_call_whose_messages_would_fill_the_memory_is_refused() -> None:
@@ -63,7 +63,7 @@ def test_a_call_whose_messages_would_fill_the_memory_is_refused() -> None:
     call = cb.DagCall(name="d")
     call.function_args["f0"].values.add(body=bytes(6 * 2**20))
     with pytest.raises(BadMessageError, match="too large"):
-        s.dispatcher.call_dag(call, NOW, UNIX)
+        s.dispatcher.place_dag(call, NOW, UNIX)
 
 
 @pytest.mark.parametrize("is_dag", [False, True])

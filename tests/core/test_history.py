@@ -60,7 +60,7 @@ def test_a_dag_call_is_found_by_id_key_function_dag_and_executor() -> None:
     for tid, function in enumerate(("first", "second", "second")):
         traced.executor(tid, function)
     traced.table.suspect(("10.0.0.1", 2))
-    traced.dispatcher.call_dag(cb.DagCall(name="line", output_key="out"), 5.0, 100.0, "id-1")
+    traced.dispatcher.place_dag(cb.DagCall(name="line", output_key="out"), 5.0, 100.0, "id-1")
     lines = [
         "call id-1 of line came, result to key out",
         "first: policy locality picked 10.0.0.1:0 of 1 available and 0 overloaded candidates",
@@ -77,7 +77,7 @@ def test_a_refusal_names_the_function_that_found_no_executor() -> None:
     traced = Traced()
     traced.executor(0, "first")
     with pytest.raises(NoResourcesError):
-        traced.dispatcher.call_dag(cb.DagCall(name="line"), 5.0, 100.0, "id-2")
+        traced.dispatcher.place_dag(cb.DagCall(name="line"), 5.0, 100.0, "id-2")
     assert traced.about("line")[2:] == [
         "second: policy locality picked none of 0 available and 0 overloaded candidates",
         "refused: no executor can take 'second' of DAG 'line' now: try again",
@@ -87,7 +87,7 @@ def test_a_refusal_names_the_function_that_found_no_executor() -> None:
 def test_a_call_is_found_by_its_id_and_by_the_key_of_its_result() -> None:
     traced = Traced()
     traced.executor(0)
-    traced.dispatcher.call(cb.FunctionCall(name="f", id="id", response_key="key"), 5.0)
+    traced.dispatcher.place(cb.FunctionCall(name="f", id="id", response_key="key"), 5.0)
     assert traced.about("id")[0] == traced.about("key")[0] == "call id of f came, result to key key"
 
 
@@ -95,7 +95,7 @@ def test_only_the_last_decisions_are_kept() -> None:
     traced = Traced(remembered=2)
     for number in range(3):
         traced.executor(0)
-        traced.dispatcher.call(cb.FunctionCall(name="f", response_key=f"id-{number}"), float(number))
+        traced.dispatcher.place(cb.FunctionCall(name="f", response_key=f"id-{number}"), float(number))
     assert traced.about("id-0") == []
     assert traced.about("id-1")[0] == "call id-1 of f came"
     assert traced.dispatcher.decisions.since() == 1.0

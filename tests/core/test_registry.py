@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.dags import Limits
+from ray_sched.core.dag_plans import Limits
 from ray_sched.core.registry import Registry, check_new_name
 from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
 from tests.dags import dag

@@ -39,28 +39,28 @@ def needed(given: Scheduler, now: float = 1000.0) -> tuple[int, int]:
 def test_calls_need_as_many_executors_as_they_can_use(calls: int, run_us: int, executors: int) -> None:
     group = scheduler(f=run_us)
     for _ in range(calls):
-        group.dispatcher.call(cb.FunctionCall(name="f"), 1000.0)
+        group.dispatcher.place(cb.FunctionCall(name="f"), 1000.0)
     assert needed(group) == (executors, 0)
 
 
 def test_a_function_that_never_ran_counts_as_a_long_one() -> None:
     group = scheduler()
     for _ in range(3):
-        group.dispatcher.call(cb.FunctionCall(name="new"), 1000.0)
+        group.dispatcher.place(cb.FunctionCall(name="new"), 1000.0)
     assert needed(group) == (3, 0)
 
 
 def test_functions_of_a_dag_that_can_run_side_by_side_need_an_executor_each() -> None:
     group = scheduler()
-    group.dispatcher.call_dag(cb.DagCall(name="chain"), 1000.0, 1000.0)
+    group.dispatcher.place_dag(cb.DagCall(name="chain"), 1000.0, 1000.0)
     assert needed(group) == (1, 0)
-    group.dispatcher.call_dag(cb.DagCall(name="fork"), 1000.0, 1000.0)
+    group.dispatcher.place_dag(cb.DagCall(name="fork"), 1000.0, 1000.0)
     assert needed(group) == (2, 1)
 
 
 def test_cancelled_calls_need_none() -> None:
     group = scheduler()
-    group.dispatcher.call(cb.FunctionCall(name="f", id="one", reply_to="tcp://10.0.0.9:1"), 1000.0)
+    group.dispatcher.place(cb.FunctionCall(name="f", id="one", reply_to="tcp://10.0.0.9:1"), 1000.0)
     assert needed(group) == (1, 0)
     assert group.dispatcher.waiting.cancel("one")
     assert needed(group) == (0, 0)
@@ -72,11 +72,11 @@ def test_running_calls_keep_their_executors() -> None:
         group.executor(tid)
         group.table.on_load(("10.0.0.1", tid), 0, 0, 0, 990.0)
     assert needed(group) == (0, 0)
-    group.dispatcher.call(cb.FunctionCall(name="short"), 1000.0)
+    group.dispatcher.place(cb.FunctionCall(name="short"), 1000.0)
     assert needed(group) == (1, 0)
     for _ in range(3):
-        group.dispatcher.call(cb.FunctionCall(name="long"), 1000.0)
-    group.dispatcher.call(cb.FunctionCall(name="long"), 1000.0)
+        group.dispatcher.place(cb.FunctionCall(name="long"), 1000.0)
+    group.dispatcher.place(cb.FunctionCall(name="long"), 1000.0)
     assert needed(group, 1010.0) == (5, 0), "the short call runs for 10 s by now"
 
 
@@ -169,19 +169,19 @@ def test_a_short_call_counts_as_a_long_one_while_it_runs_on() -> None:
     group = scheduler(f=100)
     group.executor(0)
     group.table.on_load(("10.0.0.1", 0), 0, 0, 0, 990.0)
-    group.dispatcher.call(cb.FunctionCall(name="f"), 1000.0)
+    group.dispatcher.place(cb.FunctionCall(name="f"), 1000.0)
     for _ in range(2):
         group.table.on_load(("10.0.0.1", 0), 1, 1, 0, 1000.0)
     group.table.set_run_time("g", LONG_US)
-    group.dispatcher.call(cb.FunctionCall(name="g"), 1002.0)
-    group.dispatcher.call(cb.FunctionCall(name="g"), 1002.0)
+    group.dispatcher.place(cb.FunctionCall(name="g"), 1002.0)
+    group.dispatcher.place(cb.FunctionCall(name="g"), 1002.0)
     assert needed(group, 1005.0)[0] >= 2
 
 
 def test_each_kind_is_needed_for_its_own_calls() -> None:
     group = scheduler()
     for kind in ("gpu", "", "gpu"):
-        group.dispatcher.call(cb.FunctionCall(name="new", kind=kind), 0.0)
+        group.dispatcher.place(cb.FunctionCall(name="new", kind=kind), 0.0)
     assert needed(group) == (1, 2)
 
 

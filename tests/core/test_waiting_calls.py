@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from ray_sched.config import PolicyConfig
 from ray_sched.core.call_messages import CALL, TRIGGER
-from ray_sched.core.dags import plan_of
+from ray_sched.core.dag_plans import plan_of
 from ray_sched.core.dispatch import NO_EXECUTOR_S, Dispatched
 from ray_sched.core.executor import Address, Executor, Status
 from ray_sched.core.executor_table import COUNT_MASK
@@ -55,13 +55,13 @@ class Group(Scheduler):
     def call(self, name: str = "f", key: str = "", depth: int = 0, client: bytes = b"") -> list[int]:
         """Return the executors that get it; none if it waits."""
         call = cb.FunctionCall(name=name, response_key=key, depth=depth)
-        return self.arrive(self.dispatcher.call(call, self.now, client))
+        return self.arrive(self.dispatcher.place(call, self.now, client))
 
     def call_dag(self, name: str, **arguments: object) -> list[int]:
         call = cb.DagCall(name=name)
         for function, argument in arguments.items():
             call.function_args[function].values.append(to_value(argument))
-        return self.arrive(self.dispatcher.call_dag(call, self.now, 0.0))
+        return self.arrive(self.dispatcher.place_dag(call, self.now, 0.0))
 
     def arrive(self, dispatched: Dispatched) -> list[int]:
         """Deliver the messages, and return the thread number of the executor of each run."""
@@ -216,7 +216,7 @@ def test_a_function_stays_on_its_executor_if_others_are_no_nearer_to_the_data() 
     for number in range(20):
         call = cb.FunctionCall(name="f", response_key=f"{number}")
         call.arguments.values.append(to_value(CloudburstReference("k")))
-        (tid,) = group.arrive(group.dispatcher.call(call, group.now))
+        (tid,) = group.arrive(group.dispatcher.place(call, group.now))
         seen.add(tid)
         group.finish(tid)
     assert len(seen) == 1
@@ -226,11 +226,11 @@ def test_calls_name_the_latest_version_of_the_code() -> None:
     group = Group(1)
     group.dispatcher.messages.set_code("a", 7)
     group.dispatcher.messages.set_code("a", 8)
-    _, sends = group.dispatcher.call(cb.FunctionCall(name="a"), 1.0)
+    _, sends = group.dispatcher.place(cb.FunctionCall(name="a"), 1.0)
     assert cb.FunctionCall.FromString(sends[0][2]).code == 8
     group.arrive((_, sends))
     group.finish(0)
-    _, sends = group.dispatcher.call_dag(cb.DagCall(name=CHAIN), 1.0, 0.0)
+    _, sends = group.dispatcher.place_dag(cb.DagCall(name=CHAIN), 1.0, 0.0)
     (schedule,) = [cb.DagSchedule.FromString(body) for _, _, body in sends]
     assert schedule.whole and schedule.codes == {"a": 8}
 
@@ -303,14 +303,14 @@ class Life(RuleBasedStateMachine):
     def call(self, name: str, client: bytes, depth: int) -> None:
         self.accepted += 1
         call = cb.FunctionCall(name=name, response_key=str(self.accepted), depth=depth)
-        self.note(self.group.dispatcher.call(call, self.group.now, client))
+        self.note(self.group.dispatcher.place(call, self.group.now, client))
         self.drain()
 
     @rule(name=st.sampled_from([CHAIN, DIAMOND]))
     def call_dag(self, name: str) -> None:
         self.accepted += 1
         call = cb.DagCall(name=name, output_key=str(self.accepted))
-        self.note(self.group.dispatcher.call_dag(call, self.group.now, 0.0))
+        self.note(self.group.dispatcher.place_dag(call, self.group.now, 0.0))
         self.drain()
 
     @precondition(lambda self: any(self.group.open.values()))
@@ -381,7 +381,7 @@ def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
     assert group.call() == [0]  # its end is never reported
     group.table.on_status(Status(*address, ()), group.now)
     group.table.on_no_load(address)
-    _, ((executor, _, message),) = group.dispatcher.call(cb.FunctionCall(name="f"), group.now)
+    _, ((executor, _, message),) = group.dispatcher.place(cb.FunctionCall(name="f"), group.now)
     assert executor.address == address and not cb.FunctionCall.FromString(message).number
 
 

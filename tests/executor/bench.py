@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 
 from ray_sched.config import Config
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.server import KvsServer

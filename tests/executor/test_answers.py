@@ -13,8 +13,8 @@ import zmq
 from ray_sched.core.destination import Destination
 from ray_sched.executor import answers as answers_module
 from ray_sched.executor.answers import Answers
+from ray_sched.executor.call_history import History
 from ray_sched.executor.dependencies import Dependencies
-from ray_sched.executor.history import History
 from ray_sched.executor.outbox import Outbox
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer

@@ -23,7 +23,7 @@ from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
 import pickle, sys, threading
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 ExecutorServer(pickle.load(sys.stdin.buffer), 0).start()
 threading.Event().wait()
 """

@@ -16,7 +16,7 @@ from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
 from ray_sched.executor.calling import call_several
 from ray_sched.executor.fresh_functions import MAX_BYTES, fresh
-from ray_sched.executor.functions import Functions
+from ray_sched.executor.loaded_functions import Functions
 from ray_sched.shared_files import LARGE_BYTES
 from tests.executor.bench import Bench
 

@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     CallArrived,
     DepartArrived,
     Event,

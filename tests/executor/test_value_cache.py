@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ray_sched.executor.lattices import revealed
+from ray_sched.executor.lattice_values import revealed
 from ray_sched.executor.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient

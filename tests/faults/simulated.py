@@ -16,8 +16,8 @@ from typing import Any
 
 from ray_sched.config import Config
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_load import ExecutorLoad
-from ray_sched.core.executor_queue import (
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.run_queue import (
     CallArrived,
     DagRequest,
     Event,

@@ -13,9 +13,9 @@ from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs import transfers
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, SetLattice
-from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.wire import anna_pb2 as anna
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import AnnaClient, FakeAnna, Pusher

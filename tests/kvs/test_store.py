@@ -14,8 +14,8 @@ from ray_sched.core.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
-from ray_sched.kvs.parts import PART_BYTES
 from ray_sched.kvs.store import Store, StoreFullError
+from ray_sched.kvs.value_parts import PART_BYTES
 
 from .test_lattices import STRATEGIES
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.core.dags import plan_of
-from ray_sched.core.executor_queue import (
+from ray_sched.core.dag_plans import plan_of
+from ray_sched.core.executing.run_queue import (
     AnswerPin,
     CallArrived,
     CallRequest,

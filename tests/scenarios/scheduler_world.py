@@ -9,7 +9,7 @@ from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
 from ray_sched.core.arrivals import Arrivals
 from ray_sched.core.call_messages import CALL, SCHEDULE
-from ray_sched.core.dags import Plan, plan_of
+from ray_sched.core.dag_plans import Plan, plan_of
 from ray_sched.core.destination import Destination
 from ray_sched.core.dispatch import Dispatched, Dispatcher
 from ray_sched.core.executor import Address, Status
@@ -59,9 +59,9 @@ class SchedulerWorld:
 
     def do_config(self, *words: str) -> None:
         given = Words(words)
-        is_local, self._is_manual = given.flag("local"), given.flag("manual")
+        is_near, self._is_manual = given.flag("local"), given.flag("manual")
         policy = PolicyConfig(name=given.take("policy", "locality"), random_threshold=0.0)
-        self._capacity = int(given.take("capacity") or not is_local)
+        self._capacity = int(given.take("capacity") or not is_near)
         given.finish()
         self._now = 100.0
         self._ids = Ids()
@@ -74,7 +74,7 @@ class SchedulerWorld:
         self.plans: dict[str, Plan] = {}
         self._continuations: list[cb.Continuation] = []
         self._arrivals = Arrivals()
-        self._table = ExecutorTable(config_of(policy, local=is_local))
+        self._table = ExecutorTable(config_of(policy, local=is_near))
         self._dispatcher = Dispatcher(self._table, self.plans, load_policy(policy), self._rng, self._arrivals)
         self.do_restart()
 
@@ -221,7 +221,7 @@ class SchedulerWorld:
             source_hint=cb.STORAGE if locations else cb.CLIENT,
         )
         call.arguments.values.extend(values(",".join(given.plain)))
-        self._send(self._dispatcher.call(call, self._now))
+        self._send(self._dispatcher.place(call, self._now))
 
     def do_call(self, *words: str) -> None:
         self._call_dag(words, self._send)
@@ -231,7 +231,7 @@ class SchedulerWorld:
 
     def _call_dag(self, words: Iterable[str], show: Callable[[Dispatched], None]) -> None:
         try:
-            dispatched = self._dispatcher.call_dag(dag_call([*words]), self._now, self._now)
+            dispatched = self._dispatcher.place_dag(dag_call([*words]), self._now, self._now)
         except RaySchedError as error:
             self._say(f"refused: {error}")
             return

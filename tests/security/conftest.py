@@ -13,7 +13,7 @@ import pytest
 import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.config import Config
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 from tests.control.in_process import group
 from tests.security.bait import Bait
 

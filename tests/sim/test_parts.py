@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from ray_sched.errors import ConfigError
 from ray_sched.sim.clock import Clock
-from ray_sched.sim.executor import Cache
 from ray_sched.sim.scenario import Scenario
+from ray_sched.sim.simulated_executor import Cache
 from ray_sched.sim.traces import TraceRow, read_trace
 from ray_sched.sim.traffic import DISTRIBUTIONS, ZipfKeys, arrivals, times
 

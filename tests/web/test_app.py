@@ -10,7 +10,7 @@ import pytest
 from starlette.responses import JSONResponse
 
 from ray_sched.config import Config
-from ray_sched.core.run_log import FinishedRun
+from ray_sched.core.executing.run_log import FinishedRun
 from ray_sched.errors import NotRunningError, QueueFullError
 from ray_sched.ingress.call_reports import RecentCall
 from ray_sched.observe.metrics import Sample
@@ -28,7 +28,7 @@ class Calls:
 
     kvs: Any = None
 
-    async def call(self, call: Any, timeout_s: float | None, accept: str) -> Any:
+    async def respond(self, call: Any, timeout_s: float | None, accept: str) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
         headers = {"traceparent": call.traceparent}

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.waiting import eventually

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.executor_load import DELAY_S, REPEATS_S, ExecutorLoad, Utilization
+from ray_sched.core.executing.load import DELAY_S, REPEATS_S, ExecutorLoad, Utilization
 from ray_sched.wire import internal_pb2 as internal
 
 

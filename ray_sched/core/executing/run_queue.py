@@ -22,9 +22,9 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from ray_sched.core.dags import BEGIN
+from ray_sched.core.dag_plans import BEGIN
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     CallRequest,

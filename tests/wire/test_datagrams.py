@@ -8,20 +8,20 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ray_sched.wire.local import LARGEST_BYTES, MAX_CONNECTED, LocalSender, LocalSocket
+from ray_sched.wire.datagrams import LARGEST_BYTES, MAX_CONNECTED, DatagramSender, DatagramSocket
 
 ADDRESS = "tcp://127.0.4.41:5000"
 
 
 @pytest.fixture
-def sender() -> Iterator[LocalSender]:
-    sender = LocalSender()
+def sender() -> Iterator[DatagramSender]:
+    sender = DatagramSender()
     yield sender
     sender.close()
 
 
-def test_messages_arrive_with_their_parts(sender: LocalSender) -> None:
-    receiver = LocalSocket(ADDRESS)
+def test_messages_arrive_with_their_parts(sender: DatagramSender) -> None:
+    receiver = DatagramSocket(ADDRESS)
     for parts in ([b"one"], [b"", b"two", b"\0" * 5000]):
         assert sender.send(ADDRESS, parts)
         assert receiver.receive() == parts
@@ -31,25 +31,25 @@ def test_messages_arrive_with_their_parts(sender: LocalSender) -> None:
     receiver.close()
 
 
-def test_what_a_datagram_cannot_take_is_left_to_zeromq(sender: LocalSender) -> None:
+def test_what_a_datagram_cannot_take_is_left_to_zeromq(sender: DatagramSender) -> None:
     assert not sender.send(ADDRESS, [b"nobody listens"])
     other = ADDRESS.replace("5000", "5001")
-    receiver = LocalSocket(other)
+    receiver = DatagramSocket(other)
     assert not sender.send(other, [bytes(LARGEST_BYTES)])
     receiver.close()
 
 
-def test_a_new_receiver_gets_the_next_message(sender: LocalSender) -> None:
+def test_a_new_receiver_gets_the_next_message(sender: DatagramSender) -> None:
     for number in range(3):
-        receiver = LocalSocket(ADDRESS)
+        receiver = DatagramSocket(ADDRESS)
         assert sender.send(ADDRESS, [b"%d" % number])
         assert receiver.receive() == [b"%d" % number]
         receiver.close()
 
 
-def test_there_may_be_more_receivers_than_open_connections(sender: LocalSender) -> None:
+def test_there_may_be_more_receivers_than_open_connections(sender: DatagramSender) -> None:
     addresses = [f"tcp://127.0.4.41:{6000 + number}" for number in range(MAX_CONNECTED + 10)]
-    receivers = [LocalSocket(address) for address in addresses]
+    receivers = [DatagramSocket(address) for address in addresses]
     for _ in range(2):
         assert all(sender.send(address, [b"message"]) for address in addresses)
     for receiver in receivers:
@@ -58,7 +58,7 @@ def test_there_may_be_more_receivers_than_open_connections(sender: LocalSender) 
 
 
 def test_other_datagrams_become_messages_of_one_part() -> None:
-    receiver = LocalSocket(ADDRESS)
+    receiver = DatagramSocket(ADDRESS)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other:
         for datagram in (b"?", b"", b"i\1\0\0\0"):  # the last one is a number
             other.sendto(datagram, receiver.path)

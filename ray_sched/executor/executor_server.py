@@ -20,11 +20,11 @@ from collections.abc import Callable
 from typing import Any
 
 from ray_sched.config import Config
-from ray_sched.core.executor_events import DepartArrived
+from ray_sched.core.executing.events import DepartArrived
+from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.core.programs import program_of
-from ray_sched.core.run_log import MAX_RETURNED, FinishedRun
-from ray_sched.executor.history import History
+from ray_sched.executor.call_history import History
 from ray_sched.executor.io_thread import IoThread
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.run_thread import RunThread

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     DagRequest,
@@ -29,7 +29,7 @@ from ray_sched.core.executor_events import (
     Tick,
     TriggerArrived,
 )
-from ray_sched.core.executor_queue import ExecutorQueue
+from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal

@@ -22,7 +22,7 @@ from ray_sched.core.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.calling import is_plain
 from ray_sched.executor.fresh_functions import fresh
-from ray_sched.executor.programs import Program, Programs
+from ray_sched.executor.program_modules import Program, Programs
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.values import from_value, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from ray_sched.core.dags import plan_of, validate_dag
+from ray_sched.core.dag_plans import plan_of, validate_dag
 from ray_sched.errors import FunctionNotFoundError, InvalidDagError
 from ray_sched.wire import cloudburst_pb2 as cb
 

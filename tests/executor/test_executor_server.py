@@ -16,7 +16,7 @@ from ray_sched.client.functions import plain
 from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.errors import PortTakenError
 from ray_sched.executor import run_thread
-from ray_sched.executor.server import ExecutorServer
+from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.lattices import LWW, MultiCausal, SetLattice, SingleCausal
 from ray_sched.reference import CloudburstReference
 from ray_sched.values import dumps, error_value, loads, to_value

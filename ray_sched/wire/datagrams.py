@@ -74,7 +74,7 @@ def address_path(kind: object, address: str) -> str:
     return f"{folder}/{kind}-{namespace}-{address}"
 
 
-class LocalSocket:
+class DatagramSocket:
     """Receives what is sent to a ZeroMQ address on this machine. `receive` is what ZeroMQ sockets are read
     with."""
 
@@ -91,7 +91,7 @@ class LocalSocket:
         except OSError:
             self._socket.close()
             raise
-        self._sender: LocalSender | None = None
+        self._sender: DatagramSender | None = None
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -114,11 +114,11 @@ class LocalSocket:
 
     def reply(self, address: str, parts: Sequence[bytes]) -> bool:
         """Send a message to a ZeroMQ address; returns False if it was not taken."""
-        self._sender = self._sender or LocalSender()
+        self._sender = self._sender or DatagramSender()
         return self._sender.send(address, parts)
 
     def reaches(self, address: str) -> bool:
-        """As `LocalSender.reaches`."""
+        """As `DatagramSender.reaches`."""
         return self._sender is not None and self._sender.reaches(address)
 
     def close(self, linger_ms: int = 0) -> None:
@@ -130,10 +130,10 @@ class LocalSocket:
             self._sender.close()
 
 
-AnySocket = zmq.Socket[bytes] | LocalSocket
+AnySocket = zmq.Socket[bytes] | DatagramSocket
 
 
-class LocalSender:
+class DatagramSender:
     """Sends to processes of this user on this machine."""
 
     def __init__(self) -> None:
@@ -188,4 +188,4 @@ class LocalSender:
         while self._sockets:
             self._sockets.popitem()[1].close()
 
-    __del__ = close  # a reply may be sent after `LocalSocket.close`
+    __del__ = close  # a reply may be sent after `DatagramSocket.close`

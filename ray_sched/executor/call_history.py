@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     AnswerPin,
     Event,
     Fail,

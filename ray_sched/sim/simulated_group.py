@@ -12,7 +12,7 @@ from typing import Any
 
 from ray_sched.config import Config
 from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dags import Plan, plan_of
+from ray_sched.core.dag_plans import Plan, plan_of
 from ray_sched.core.dispatch import Dispatched, Dispatcher
 from ray_sched.core.executor import Status
 from ray_sched.core.executor_table import ExecutorTable
@@ -83,8 +83,8 @@ class SimulatedGroup:
         now = self._clock.now
         try:
             if isinstance(call, cb.DagCall):
-                return self._dispatcher.call_dag(call, now, now)
-            return self._dispatcher.call(call, now)
+                return self._dispatcher.place_dag(call, now, now)
+            return self._dispatcher.place(call, now)
         except RefusedError:
             return None
 

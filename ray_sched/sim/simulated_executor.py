@@ -10,8 +10,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from ray_sched.core.call_messages import CALL, TRIGGER
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.executor_events import (
+from ray_sched.core.executing.events import (
     CallArrived,
     CallRequest,
     DagRequest,
@@ -22,8 +21,9 @@ from ray_sched.core.executor_events import (
     ScheduleArrived,
     TriggerArrived,
 )
-from ray_sched.core.executor_load import ExecutorLoad, Utilization
-from ray_sched.core.executor_queue import ExecutorQueue
+from ray_sched.core.executing.load import ExecutorLoad, Utilization
+from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.core.executor import Address, Status
 from ray_sched.core.references import references_of
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb

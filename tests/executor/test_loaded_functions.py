@@ -14,11 +14,11 @@ import pytest
 from ray_sched import unpickling
 from ray_sched.client import sources
 from ray_sched.core.destination import Destination
-from ray_sched.core.executor_events import CallRequest, Run
-from ray_sched.core.executor_load import ExecutorLoad
+from ray_sched.core.executing.events import CallRequest, Run
+from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.errors import FunctionNotFoundError
-from ray_sched.executor.functions import Functions, LoadError
-from ray_sched.executor.programs import Programs
+from ray_sched.executor.loaded_functions import Functions, LoadError
+from ray_sched.executor.program_modules import Programs
 from ray_sched.executor.running import RunningFunctions
 from ray_sched.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb

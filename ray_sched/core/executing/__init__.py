@@ -1,0 +1,1 @@
+"""What one executor decides. The rest of the core is what schedulers decide."""
