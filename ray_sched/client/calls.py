@@ -8,7 +8,6 @@ original Cloudburst's schedulers and executors. `retries.py` says when a call is
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
 import itertools
@@ -45,13 +44,13 @@ from ray_sched.client.renewal import Register, Renewals
 from ray_sched.client.replies import response_in
 from ray_sched.client.request_builders import Continuation, build_call, build_dag_call, build_small_call
 from ray_sched.client.retries import QUEUE_FULL, Retry, retry_after
+from ray_sched.client.silent_calls import LONGEST_POLL_S, SilentCalls
 from ray_sched.client.streams import Items
 from ray_sched.core.destination import ONCE
 from ray_sched.core.programs import ID_LENGTH, detached, first_id
 from ray_sched.errors import (
     BadMessageError,
     CallCancelledError,
-    KvsError,
     NoSuchDagError,
     NotRunningError,
     QueueFullError,
@@ -61,23 +60,11 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.shared_files import LARGE_BYTES, OwnFile, claim
+from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports
-from ray_sched.wire.codec import PROGRESS, RESULTS_ID, SHARED, STORED, WANTS_REASON, WATCH, parse
+from ray_sched.wire.answer_forms import RESULTS_ID
+from ray_sched.wire.codec import WANTS_REASON, parse
 
-STORE_WAIT_S: Final = 1.0
-"""Our key-value store answers when there is a result, or after this time."""
-FIRST_POLL_S: Final = 0.0005
-"""An Anna answers at once, so the key is read again after this time, which grows to `LONGEST_POLL_S`."""
-LONGEST_POLL_S: Final = 0.02
-SEARCH_PERIOD_S: Final = 1.0
-"""How often, and for calls of which age, the store is searched for results that were not received."""
-MOST_SEARCHED: Final = 1000
-"""Calls in one search."""
-CHECK_S: Final = 10.0
-"""While calls run, the scheduler must answer a request in this time; then the next one is sent."""
-SILENT_S: Final = 60.0
-"""If it misses all answers for this time, which is enough for a restart, the calls end with an error."""
 CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
 
@@ -102,31 +89,24 @@ class Calls:
         self._has_files = False
         self.program = uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/programs.py`."""
-        self._presence: Presence | None = None
         self._numbers = itertools.count(1)
         self._unfinished: dict[Future[Any], OpenCall] = {}
         self._in_flight: dict[str, OpenCall] = {}
         """The unfinished calls that were sent, by id; the oldest first."""
         self._ended_streams: weakref.WeakValueDictionary[str, Items] = weakref.WeakValueDictionary()
         """By id. The end of a stream may overtake its items."""
-        self._search_planned = threading.Lock()
-        """Held while a search for lost results is planned."""
-        self._next_check = 0.0
-        """When the scheduler is checked again."""
-        self._missed = 0
-        """How many answers in a row it has missed. The time alone proves nothing: this process may have been
-        suspended."""
+        self._silent = SilentCalls(connection, kvs, self._in_flight, self._deliver, self._fail)
         connection.on_result = self._on_result
 
     def report_program(self) -> None:
         """Let the scheduler know from now on whether this program still runs."""
         if not self._is_legacy:
-            self._presence = Presence(self._connection, self.program)
+            self._silent.presence = Presence(self._connection, self.program)
 
     def keep_in_touch(self) -> None:
         """Report this program now, although it may have no calls."""
         if not self._is_legacy:
-            self._check_scheduler(time.monotonic())
+            self._silent.check_scheduler(time.monotonic())
 
     def call_function(
         self,
@@ -268,8 +248,8 @@ class Calls:
         self.close_streams()
         self._leave_files()
         self.large_values.close()
-        if self._presence is not None:
-            self._presence.say_goodbye()
+        if self._silent.presence is not None:
+            self._silent.presence.say_goodbye()
         for call in list(self._unfinished.values()):
             self._fail(call, NotRunningError("the client was closed before the result came"))
 
@@ -398,9 +378,8 @@ class Calls:
         except BaseException:
             del self._in_flight[id]
             raise
-        if (call.sent_at >= self._next_check or not self._search_planned.locked()) and not self._is_legacy:
-            self._check_scheduler(call.sent_at)
-            self._plan_search()
+        if not self._is_legacy:
+            self._silent.on_sent(call.sent_at)
 
     def _repeat(self, call: OpenCall, retry: Retry) -> None:
         self._in_flight.pop(call.id, None)
@@ -469,36 +448,33 @@ class Calls:
                 self._fail(call, error)
         else:
             if self._is_legacy:
-                self._wait_for_key(id)
+                self._silent.wait_for_key(id)
 
     def _on_result(self, id: str, value: bytes) -> None:
-        """An executor sent a result, or where it is (see `wire/codec.py`)."""
+        """An executor sent a result, or where it is."""
         if id == RESULTS_ID:
             results = parse(cb.Results, value)
             for each in zip(results.ids[:], results.values[:], strict=True):
                 self._on_result(*each)
-        call = self._in_flight.get(id)
-        if call is None:
-            if value.startswith(PROGRESS) and (items := self._ended_streams.get(id)) is not None:
-                items.add(parse(cb.Progress, value[len(PROGRESS) :]))
             return
-        if not value.startswith((PROGRESS, SHARED, WATCH, STORED)):
-            if len(value) >= LARGE_BYTES:  # the next one can come as a file
+        call, answer = self._in_flight.get(id), answer_forms.read(value)
+        if call is None:
+            if isinstance(answer, cb.Progress) and (items := self._ended_streams.get(id)) is not None:
+                items.add(answer)
+        elif isinstance(answer, bytes):
+            if len(answer) >= LARGE_BYTES:  # the next one can come as a file
                 self.large_values.serve()
-            self._deliver(id, value)
-        elif value.startswith(PROGRESS):
-            self._on_progress(call, parse(cb.Progress, value[len(PROGRESS) :]))
-        elif value.startswith(SHARED):
-            result = cb.Value.FromString(value)
-            result.shared = claim(result.shared)
-            call.future.file = OwnFile(result.shared)
-            self._deliver(id, result.SerializeToString())
-        elif value.startswith(WATCH):
-            self._wait_for_key(id, value[len(WATCH) :].decode())
-        elif call.options == DEFAULTS:
-            self._finish(call, partial(self._read, value[len(STORED) :].decode()))
-        else:  # whether the call is repeated depends on the result
-            self._wait_for_key(id, value[len(STORED) :].decode())
+            self._deliver(id, answer)
+        elif isinstance(answer, cb.Progress):
+            self._on_progress(call, answer)
+        elif isinstance(answer, cb.Value):
+            answer.shared = claim(answer.shared)
+            call.future.file = OwnFile(answer.shared)
+            self._deliver(id, answer.SerializeToString())
+        elif answer.is_there and call.options == DEFAULTS:  # else the result says whether it is repeated
+            self._finish(call, partial(self._silent.read, answer.key))
+        else:
+            self._silent.wait_for_key(id, answer.key)
 
     def _on_progress(self, call: OpenCall, progress: cb.Progress) -> None:
         if progress.has_files:
@@ -539,83 +515,6 @@ class Calls:
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_exception(error)
-
-    # --- results in the key-value store ---
-
-    def _read(self, key: str) -> Lattice:
-        lattice = self._kvs.get(key)
-        if lattice is None:
-            raise KvsError(f"the result was stored at key {key!r}, which is no longer there")
-        return lattice
-
-    def _wait_for_key(self, id: str, key: str = "", pause_s: float = FIRST_POLL_S) -> None:
-        """Deliver a call's result as soon as its key has one."""
-        call = self._in_flight.get(id)
-        if call is None:
-            return
-        key = key or call.future.key or id
-        sent_at = time.monotonic()
-
-        def on_read(read: concurrent.futures.Future[Lattice | None]) -> None:
-            result = None if read.exception() else read.result()
-            if result is not None:
-                self._deliver(id, result)
-            elif read.exception() is None and time.monotonic() - sent_at >= LONGEST_POLL_S:
-                self._wait_for_key(id, key)  # our store, which has waited itself
-            else:
-                again = partial(self._wait_for_key, id, key, min(1.5 * pause_s, LONGEST_POLL_S))
-                self._connection.call_later(pause_s, again)
-
-        try:
-            self._kvs.get_future(key, STORE_WAIT_S).add_done_callback(on_read)
-        except KvsError as error:  # its client is closed or overloaded
-            self._fail(call, error)
-
-    def _plan_search(self) -> None:
-        if self._search_planned.acquire(blocking=False):
-            self._connection.call_later(SEARCH_PERIOD_S, self._search)
-
-    def _search(self) -> None:
-        """Read the results that could not be sent to this client: they are stored at the calls' ids."""
-        self._search_planned.release()
-        now = time.monotonic()
-        old = [id for id, call in list(self._in_flight.items()) if now - call.sent_at >= SEARCH_PERIOD_S]
-        if self._in_flight:
-            self._plan_search()
-        if not old:
-            return
-        self._check_scheduler(now)
-        first = int(now / SEARCH_PERIOD_S) * MOST_SEARCHED % len(old)  # each search takes the next ones
-
-        def on_read(read: concurrent.futures.Future[dict[str, Lattice | None]]) -> None:
-            for id, result in ({} if read.exception() else read.result()).items():
-                if result is not None:
-                    self._deliver(id, result)
-
-        self._kvs.get_many_future(old[first : first + MOST_SEARCHED]).add_done_callback(on_read)
-
-    def _check_scheduler(self, now: float) -> None:
-        """Find out whether the scheduler replies, and report this program, unless that was done a short time
-        ago."""
-        if now < self._next_check:
-            return
-        self._next_check = now + CHECK_S
-        if self._presence is not None:
-            self._presence.report(CHECK_S, self._on_checked)
-        else:
-            self._connection.send_request(
-                ports.CONNECT, [WANTS_REASON], "check the scheduler", CHECK_S, self._on_checked
-            )
-
-    def _on_checked(self, reply: list[bytes] | RaySchedError) -> None:
-        """End the calls if the scheduler has not answered for too long."""
-        self._missed = self._missed + 1 if isinstance(reply, RaySchedError) else 0
-        if self._missed * CHECK_S < SILENT_S:
-            return
-        host = self._connection.host
-        reason = f"the scheduler on {host} has not answered for {SILENT_S:g} s: is it still running?"
-        for call in list(self._in_flight.values()):
-            self._fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
 
 
 @lru_cache(maxsize=1024)

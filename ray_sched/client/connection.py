@@ -21,7 +21,7 @@ import os
 import select
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
@@ -29,13 +29,13 @@ from typing import Final, NamedTuple
 import zmq
 
 from ray_sched.client.link import Link
+from ray_sched.client.port_sockets import PortSocket, RelayedPortSocket, take_messages
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSender, DatagramSocket
 from ray_sched.wire.ports import DAG_CALL, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
 from ray_sched.wire.readiness import has_message
-from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
 from ray_sched.wire.waker import HAS_EPOLL, Selector, Waker
 
 log = logging.getLogger(__name__)
@@ -44,8 +44,6 @@ READ_ATTEMPTS: Final = 3
 """How often a request that only reads may be sent."""
 DATAGRAM_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
 """Ports that can be reached without ZeroMQ on the scheduler's machine (see `wire/datagrams.py`)."""
-BATCH: Final = 256
-"""Messages that are taken from one socket before the next one."""
 IDLE_S: Final = 0.5
 """The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
 HELPED_SLEEP_S: Final = 0.05
@@ -71,36 +69,6 @@ class _ThreadState(threading.local):
     is_in_callback = False
 
 
-class _Port:
-    """The connection to a port of the scheduler."""
-
-    def __init__(self, socket: zmq.Socket[bytes]) -> None:
-        self.socket = socket
-        self.unsent: OrderedDict[int, list[bytes]] = OrderedDict()
-        """Requests that ZeroMQ has not taken yet, by number."""
-
-    def send(self, frames: list[bytes]) -> bool:
-        try:
-            for frame in frames[:-1]:
-                send_part(self.socket, frame, DONTWAIT_SNDMORE)
-            send_part(self.socket, frames[-1], DONTWAIT)
-        except zmq.Again:
-            return False
-        return True
-
-
-class _RelayedPort(_Port):
-    """A port of the scheduler that is reached through the relay."""
-
-    def __init__(self, link: Link, port: int) -> None:
-        super().__init__(link.socket)
-        self._link = link
-        self._port = b"%d" % port
-
-    def send(self, frames: list[bytes]) -> bool:
-        return self._link.has_room and self._link.send(self._port, frames)
-
-
 class Connection:
     """A connection to a scheduler. Thread-safe. Callbacks run in the thread that receives, and must not
     block."""
@@ -115,7 +83,7 @@ class Connection:
         self._ip = host
         self._relay_port = relay_port
         self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
-        """Is called with a call's id and its result, or where the result is (see `wire/codec.py`)."""
+        """Is called with a call's id and its result, or where the result is (see `wire/answer_forms.py`)."""
         self._keys = keys
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
@@ -144,7 +112,7 @@ class Connection:
                     self._datagram_sender = DatagramSender()
         self._reply_to = self._address.encode()
         self._lock = threading.Lock()
-        self._ports: dict[int, _Port] = {}
+        self._ports: dict[int, PortSocket] = {}
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
@@ -341,6 +309,7 @@ class Connection:
         """Let this thread's event loop receive meanwhile. That saves a switch between threads for each
         result."""
         assert self._own_epoll is not None
+        timer: asyncio.TimerHandle
 
         def receive() -> None:
             nonlocal timer
@@ -407,7 +376,7 @@ class Connection:
             for fd in ready:
                 unread[self._sockets[fd]] = None
             for socket in unread:
-                if _take_messages(socket, messages, is_alone):
+                if take_messages(socket, messages, is_alone):
                     self._unread[socket] = None
             if self._link is not None and messages:
                 messages = self._link.take(messages)
@@ -442,7 +411,7 @@ class Connection:
             self._run_callback(function)
 
     def _send_unsent(self) -> None:
-        blocked: set[_Port] = set()
+        blocked: set[PortSocket] = set()
         waiting = [port for port in self._ports.values() if port.unsent]
         while waiting:  # one request of each port at a time: they may share a connection
             for port in waiting:
@@ -539,9 +508,9 @@ class Connection:
         except zmq.ZMQError as error:
             raise NotRunningError(f"cannot connect to {self.address_of(0)}: {error}") from error
 
-    def _connect(self, port: int) -> _Port:
+    def _connect(self, port: int) -> PortSocket:
         if self._link is not None:
-            relayed = self._ports[port] = _RelayedPort(self._link, port)
+            relayed = self._ports[port] = RelayedPortSocket(self._link, port)
             return relayed
         socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         socket.linger = 0
@@ -555,7 +524,7 @@ class Connection:
         except zmq.ZMQError as error:
             socket.close(0)
             raise NotRunningError(f"cannot connect to {tcp(self._ip, port)}: {error}") from error
-        connected = self._ports[port] = _Port(socket)
+        connected = self._ports[port] = PortSocket(socket)
         self._watch(socket)
         return connected
 
@@ -592,21 +561,3 @@ class Connection:
             self._wake.close()
         for request in requests.values():
             self._run_callback(request.on_reply, NotRunningError(f"{request.what}: the client was closed"))
-
-
-def _take_messages(socket: AnySocket, messages: list[list[bytes]], is_alone: bool) -> bool:
-    """Add up to `BATCH` waiting messages to the list. Return whether there may be more.
-
-    `is_alone`: there probably is a single message.
-    """
-    is_datagram = isinstance(socket, DatagramSocket)
-    for number in range(BATCH):
-        if is_datagram and not number:
-            pass  # its descriptor is readable only if there is a message
-        elif (is_datagram and is_alone) or not has_message(socket):
-            return False
-        try:
-            messages.append(receive(socket))
-        except zmq.Again:
-            return False
-    return True

@@ -20,7 +20,8 @@ from ray_sched.errors import KeyMissingError, NotRunningError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.wire import shared_pb2
-from ray_sched.wire.codec import STORED, WANTS_REASON, parse
+from ray_sched.wire.answer_forms import stored_key
+from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.ports import LIST
 
 log = logging.getLogger(__name__)
@@ -154,9 +155,7 @@ def _places(name: str) -> list[str]:
 
 def _link_in(lattice: Lattice | None) -> str:
     """Return the key to which a stored value leads; "" if it is a result."""
-    if isinstance(lattice, LWW) and lattice.value.startswith(STORED):
-        return lattice.value[len(STORED) :].decode()
-    return ""
+    return stored_key(lattice.value) if isinstance(lattice, LWW) else ""
 
 
 def _missing(name: str) -> KeyMissingError:

@@ -4,8 +4,8 @@ Calls of a short function share messages: up to `MOST_IN_MESSAGE` calls in one, 
 How many depends on the function's run time. After `BUDGET_S`, an executor returns the calls that it has not
 started, and they are sent again. So a long call among short ones delays few others.
 
-If an executor ends, any call of its message may have been the reason, and short calls may have been on their
-way to it. So with `errors="return"` these run again, one after the other.
+If an executor ends, any call of its message may have been the reason. So with `errors="return"` these run
+again, one after the other.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
-from ray_sched.client import nesting
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
 from ray_sched.client.remote_errors import RemoteTraceback, error_of
@@ -52,8 +51,6 @@ MOST_IN_MESSAGE: Final = 100
 TARGET_S: Final = 0.005
 """How long the calls of one message should take together."""
 BUDGET_S: Final = 0.01
-SHORT_S: Final = 0.05
-"""An executor may get several calls of a function that takes less."""
 _RESOLVED: Final = frozenset((Future, Shared, CloudburstReference))
 """Arguments that stand for other values, but not within a list."""
 
@@ -83,6 +80,10 @@ class _Error(NamedTuple):
     item: Item
     shared: int = 1
     """How many calls it may be about: all calls of a message, or only this one."""
+
+    @property
+    def is_unclear(self) -> bool:
+        return self.shared > 1 and isinstance(self.error, (ExecutorDiedError, BadMessageError))
 
 
 class _Batch:
@@ -123,9 +124,7 @@ class Mapping:
         self._is_measured = threading.Event()
         self._changed = threading.Condition()
         self._in_flight = self._unread = 0
-        self._is_read = self._is_stopped = self._is_paused = False
-        self._shortest_s = math.inf
-        """The time of the fastest call, as far as it is known."""
+        self._is_read = self._is_stopped = False
         self._sent: queue.SimpleQueue[_Call | _Batch | BaseException | None] = queue.SimpleQueue()
         """The calls in order. None, or an error, marks the end."""
         self._thread: threading.Thread | None = None
@@ -184,8 +183,8 @@ class Mapping:
                         self._unread -= 1
                         if self._unread == MOST_UNREAD - 1:
                             self._changed.notify_all()
-                    if self._returns_errors and isinstance(result, _Error) and self._is_unclear(result):
-                        result = self._alone(result.item)
+                    if self._returns_errors and isinstance(result, _Error) and result.is_unclear:
+                        result = next(self._results_of(self._make_call(result.item)))
                     if isinstance(result, _Error):
                         result = _with_note(result, number)
                         if not self._returns_errors:
@@ -217,27 +216,6 @@ class Mapping:
         for following in sent.rest:
             yield from self._results_of(following)
 
-    def _is_unclear(self, failed: _Error) -> bool:
-        """Return whether the error may be that of another call on the same executor."""
-        if failed.shared > 1:
-            return isinstance(failed.error, (ExecutorDiedError, BadMessageError))
-        return type(failed.error) is ExecutorDiedError and self._shortest_s < SHORT_S
-
-    def _alone(self, item: Item) -> Any:
-        """Make a call while no other one of this map is in flight."""
-        try:
-            with nesting.waiting(), self._changed:
-                self._is_paused = True
-                if not self._changed.wait_for(lambda: not self._in_flight, self._left_s()):
-                    raise TimedOutError(
-                        "the calls before the one that has to run again are not done: wait longer"
-                    )
-            return next(self._results_of(self._make_call(item)))
-        finally:
-            with self._changed:
-                self._is_paused = False
-                self._changed.notify_all()
-
     def _left_s(self) -> float | None:
         return None if self._until is None else max(0.0, self._until - time.monotonic())
 
@@ -268,9 +246,7 @@ class Mapping:
                 lambda: (
                     self._is_stopped
                     or (
-                        not self._is_paused
-                        and self._in_flight < MOST_IN_FLIGHT
-                        and (not self._is_read or self._unread < MOST_UNREAD)
+                        self._in_flight < MOST_IN_FLIGHT and (not self._is_read or self._unread < MOST_UNREAD)
                     )
                 )
             )
@@ -300,8 +276,7 @@ class Mapping:
     def _send_one(self, item: Item) -> None:
         call = self._make_call(item)
         self._count(1)
-        sent_at = time.monotonic()
-        call.future.add_done_callback(lambda future: self._on_done(1, time.monotonic() - sent_at))
+        call.future.add_done_callback(lambda future: self._on_done(1))
         self._sent.put(call)
 
     def _make_call(self, item: Item) -> _Call:
@@ -322,10 +297,9 @@ class Mapping:
 
     # --- results ---
 
-    def _on_done(self, calls: int, run_s: float = math.inf) -> None:
+    def _on_done(self, calls: int) -> None:
         with self._changed:
             self._in_flight -= calls
-            self._shortest_s = min(self._shortest_s, run_s)
             self._changed.notify_all()
 
     def _settle(self, batch: _Batch) -> None:

@@ -34,7 +34,8 @@ from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import STORED, WANTS_REASON, parse
+from ray_sched.wire.answer_forms import stored_at
+from ray_sched.wire.codec import WANTS_REASON, parse
 
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
@@ -94,7 +95,7 @@ class Session:
                 self._kvs.put_expiring(key, body, EXPIRES_S)
                 timeout_s += len(body) / SLOWEST_BYTES_PER_S
                 message = cb.Function(
-                    name=name, body=STORED + key.encode(), signature=message.signature, kind=message.kind
+                    name=name, body=stored_at(key), signature=message.signature, kind=message.kind
                 )
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)

@@ -50,7 +50,7 @@ from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Histogram, Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
-from ray_sched.wire.codec import STORED, parse_text
+from ray_sched.wire.answer_forms import stored_key
 
 log = logging.getLogger(__name__)
 
@@ -101,8 +101,8 @@ class Catalog:
             raise BadMessageError(kinds.unknown(function.kind, self._kinds))
         with self._lock:
             self._registry.check_room_for_function(function.name)
-        if function.body.startswith(STORED):  # the client has uploaded it, because it is large
-            function.body = self._store.take_upload(parse_text("key", function.body[len(STORED) :]))
+        if key := stored_key(function.body):  # the client has uploaded it, because it is large
+            function.body = self._store.take_upload(key)
         self._store.store_function(function)
         self._add_functions([function.name])
         with self._lock:

@@ -35,7 +35,7 @@ class Destination(NamedTuple):
     """Whether the call may have a result before all of its functions are done, as with MULTIEXEC or several
     sinks."""
     reply_to: str = ""
-    """A ZeroMQ address for a reply with the call's id (see `wire/codec.py`)."""
+    """A ZeroMQ address for a reply with the call's id (see `wire/answer_forms.py`)."""
 
     @property
     def is_stored(self) -> bool:

@@ -34,7 +34,7 @@ from ray_sched.record_file import PendingRecords
 from ray_sched.shared_files import remove
 from ray_sched.values import dumps, failure
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import RESULTS_ID, STORED
+from ray_sched.wire.answer_forms import RESULTS_ID, stored_at
 from ray_sched.wire.ports import MAX_VALUE_BYTES
 
 logger = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ class Answers:
     def link(self, to: Destination, key: str) -> None:
         """Store where the result of a call with a `key` will be, for `Client.future`."""
         for name in (first_id(to.call_id), key):
-            self._put_unconfirmed(RESULTS + name, STORED + to.key.encode())
+            self._put_unconfirmed(RESULTS + name, stored_at(to.key))
 
     def _put_unconfirmed(self, key: str, value: bytes) -> None:
         with contextlib.suppress(KvsError):
@@ -271,7 +271,7 @@ class Answers:
             if failure is None:
                 self._history.result(to, "result stored at key {}", key)
                 has_reply = to.reply_to and to.is_stored and not is_fallback_error(lattice)
-                if has_reply and not self._reply(to, STORED + key.encode()):
+                if has_reply and not self._reply(to, stored_at(key)):
                     self._retries.append((to._replace(key=to.call_id), to.call_id, lattice, entry, True))
                     return
                 self._journal.remove(entry)

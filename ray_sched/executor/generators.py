@@ -21,8 +21,9 @@ from ray_sched.errors import NoResourcesError
 from ray_sched.executor.calling import StoppedError, pickled
 from ray_sched.executor.outbox import Outbox
 from ray_sched.values import to_json_value, to_value
+from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS, PROGRESS
+from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS
 
 SILENT_S: Final = 60.0
 """A paused generator is closed if its caller has not reported for this time. Slow readers report, too."""
@@ -96,7 +97,7 @@ class Generators:
         else:
             value = pickled(lambda each: to_value(each, by_name=is_private(request.function)), item)
         message = cb.Progress(source=self._place, number=request.items, item=value.SerializeToString())
-        stream.unsent = PROGRESS + message.SerializeToString()
+        stream.unsent = answer_forms.running(message)
         stream.reported_at = time.monotonic()
 
     def _may_go_on(self, stream: _Stream) -> bool:

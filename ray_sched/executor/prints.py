@@ -22,8 +22,8 @@ from ray_sched.core.programs import first_id
 from ray_sched.core.registry import GENERATED_MARK, is_private
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.outbox import Outbox
+from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import PROGRESS
 
 BURST: Final = 500
 """Lines that a call may print at once..."""
@@ -78,7 +78,7 @@ class _Output:
 
     def message(self, lines: list[str], **fields: Any) -> bytes:
         progress = cb.Progress(source=self.source, number=self.count - len(lines), lines=lines, **fields)
-        return PROGRESS + progress.SerializeToString()
+        return answer_forms.running(progress)
 
 
 def _shown(line: str) -> str:

@@ -7,7 +7,6 @@ Rules:
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import random
 import time
@@ -20,10 +19,9 @@ from typing import Any, Final
 from ray_sched import file_transfers, shared_files
 from ray_sched.client import spans
 from ray_sched.client.remote_errors import kind_of, parts_of, place_of
-from ray_sched.client.shared_values import gone
 from ray_sched.client.state import set_lattice
 from ray_sched.core.dag_plans import BEGIN
-from ray_sched.core.destination import SHARED_VALUES, Destination
+from ray_sched.core.destination import Destination
 from ray_sched.core.executing.events import (
     CallRequest,
     DagRequest,
@@ -37,8 +35,9 @@ from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_log import CANCELLED, RETURNED, RunLog
 from ray_sched.core.programs import CancelledCalls
 from ray_sched.core.registry import SEVERAL, is_private
-from ray_sched.errors import BadMessageError, ExecutionError, FunctionNotFoundError, RaySchedError
+from ray_sched.errors import BadMessageError, FunctionNotFoundError
 from ray_sched.executor.answers import LONG_CALL_S, MAX_KEPT_BYTES, NOT_FOUND, Answers
+from ray_sched.executor.argument_reader import ArgumentReader, KeysMissingError, NotSharedError
 from ray_sched.executor.async_calls import AsyncCalls
 from ray_sched.executor.call_history import History
 from ray_sched.executor.calling import (
@@ -54,56 +53,36 @@ from ray_sched.executor.calling import (
     in_short,
     is_plain,
     pickled,
-    spread,
     unwrapped,
 )
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.generators import Generators
-from ray_sched.executor.lattice_values import clock_of, revealed
 from ray_sched.executor.loaded_functions import Functions
 from ray_sched.executor.missing_keys import MissingKeys
 from ray_sched.executor.outbox import Outbox
 from ray_sched.executor.prints import Prints
 from ray_sched.executor.reports import Reports
-from ray_sched.executor.value_cache import CachedValue, ValueCache
-from ray_sched.kvs.lattices import Lattice
+from ray_sched.executor.value_cache import ValueCache
 from ray_sched.observe.logs import fields
 from ray_sched.record_file import PendingRecords
-from ray_sched.reference import CloudburstReference
 from ray_sched.values import (
-    as_error,
     dumps,
     failure,
-    from_value,
     is_same,
     may_be_large,
     to_json_value,
     to_value,
 )
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import PROGRESS
 from ray_sched.wire.ports import CONTINUATION, Layout, tcp
 
 logger = logging.getLogger(__name__)
-_HAS_FILES: Final = PROGRESS + cb.Progress(has_files=True).SerializeToString()
 _STARTED: Final = object()
 """Stands for the result of a call that goes on in the event loop."""
 
 
-class _NotSharedError(Exception):
-    """An argument is in shared memory of another machine."""
-
-
 class _NotRegisteredError(Exception):
     """The function does not exist."""
-
-
-class _KeysMissingError(Exception):
-    """The function did not run, because arguments refer to keys that do not exist yet. Without keys, it
-    has to wait for async calls."""
-
-    def __init__(self, keys: Sequence[str]) -> None:
-        self.keys = keys
 
 
 class Runner:
@@ -153,12 +132,11 @@ class Runner:
         self._shows_arguments = shows_arguments
         self._history = history
         self._functions = functions
-        self._cache = cache
+        self._arguments = ArgumentReader(cache, outbox, missing_keys, cancelled, unlocked)
         self._outbox = outbox
         self._answers = answers
         self._journal = journal
         self._reports = reports
-        self._cancelled = cancelled
         self._layout = layout
         self._scheduler_ips = scheduler_ips
         self._max_message_bytes = max_message_bytes
@@ -167,8 +145,6 @@ class Runner:
         self._place = place
         self._arrive = arrive
         self._unlocked = unlocked
-        self._cached: dict[str, CachedValue] = {}
-        """Arguments that came from the cache. To free them takes time, so the results are sent first."""
 
     def run(self, run: Run, on_ran: Callable[[], None], on_next: Callable[[str], None]) -> tuple[bool, ...]:
         """Run a function for its requests, and return for each whether it is done (see `Finished`).
@@ -213,9 +189,7 @@ class Runner:
                 continue
             ended.append(self._finish(request, result, read))
             self._log_run(request, run_s)
-        if self._cached:
-            keys, self._cached = [*self._cached], {}
-            self._cache.prepare(keys)
+        self._arguments.release()
         return tuple(ended)
 
     def _log_run(self, request: Request, run_s: float) -> None:
@@ -234,7 +208,7 @@ class Runner:
         if self._prints.open and (error or not request.following):
             self._prints.end(request.answer_to.call_id)
 
-    # --- arguments and calls ---
+    # --- calls ---
 
     def _results(self, run: Run, dependencies: list[Dependencies]) -> list[Any]:
         """Return the function's result for each request, or a `Failed`."""
@@ -255,10 +229,10 @@ class Runner:
                 and _may_wait(run)
                 and not self._async_calls.admits(run.function)
             ):
-                raise _KeysMissingError(())
+                raise KeysMissingError(())
             spreads = not run.batched and not is_plain(function)
-            prepared = [self._arguments(request, spreads) for request in run.requests]
-            self._resolve(prepared, run, dependencies)
+            prepared = [self._arguments.read(request, spreads) for request in run.requests]
+            self._arguments.resolve(prepared, run, dependencies)
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
         good = [arguments for arguments in prepared if not isinstance(arguments, Failed)]
@@ -337,76 +311,6 @@ class Runner:
         self._finish(request, result, dependencies)
         self._log_run(request, run_s)
 
-    def _arguments(self, request: Request, spreads: bool) -> list[Any] | Failed:
-        """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
-        their own."""
-        try:
-            if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
-                raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
-            with self._unlocked:
-                values = request.arguments
-                arguments = [self._argument(value, request) for value in values]
-            if spreads:
-                arguments = spread(arguments, values)
-            if any([value.shared for value in values]) and request.origin:
-                with contextlib.suppress(RaySchedError):
-                    self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)
-            if isinstance(request, DagRequest):
-                arguments += request.given
-        except BaseException as error:
-            return Failed(error)
-        return arguments
-
-    def _argument(self, value: cb.Value, request: Request) -> Any:
-        try:
-            return from_value(value)
-        except FileNotFoundError:
-            if not value.shared:
-                raise
-        try:
-            place = request.origin, value.shared
-            content = self._cache.constant(
-                file_transfers.hash_of(*place), partial(file_transfers.get, *place)
-            )
-        except (OSError, ValueError) as error:
-            raise _NotSharedError from error
-        return content.load()
-
-    def _resolve(
-        self, prepared: list[list[Any] | Failed], run: Run, dependencies: list[Dependencies]
-    ) -> None:
-        """Replace references by the values of their keys. Those to one key get the same object."""
-        keys: dict[str, bool] = {}
-        for arguments in prepared:
-            for each in () if isinstance(arguments, Failed) else arguments:
-                if isinstance(each, CloudburstReference):
-                    keys[each.key] = each.deserialize and keys.get(each.key, True)
-        if not keys:
-            return
-        found = self._cache.get_many(keys)
-        self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
-        for index, arguments in enumerate(prepared):
-            if isinstance(arguments, Failed):
-                continue
-            references = [each for each in arguments if isinstance(each, CloudburstReference)]
-            try:
-                if missing := [each.key for each in references if found[each.key] is None]:
-                    if any(key.startswith(SHARED_VALUES) for key in missing):
-                        raise gone()
-                    self._missing_keys.check(run.requests[index], missing)
-                    raise _KeysMissingError(missing)
-                values: dict[tuple[str, bool], Any] = {}
-                for position, argument in enumerate(arguments):
-                    if isinstance(argument, CloudburstReference):
-                        place, lattice = (argument.key, argument.deserialize), found[argument.key]
-                        if place not in values:
-                            assert lattice is not None
-                            values[place] = self._referenced(argument, lattice)
-                            dependencies[index].read(argument.key, clock_of(lattice))
-                        arguments[position] = values[place]
-            except BaseException as error:
-                prepared[index] = Failed(error)
-
     def _wait_for_keys(self, request: Request, keys: Sequence[str], dependencies: Dependencies) -> None:
         """Let a request run again when these keys exist."""
         if not keys:
@@ -420,18 +324,6 @@ class Runner:
             dependencies.add_to(read)
             request.triggers = (read,)
         self._missing_keys.wait(request, keys)
-
-    def _referenced(self, reference: CloudburstReference, lattice: Lattice | CachedValue) -> Any:
-        """Return the value that a reference stands for. Raises ExecutionError if it is a failed call's."""
-        key = reference.key
-        with self._unlocked:
-            value = revealed(lattice, reference.deserialize)
-            if reference.deserialize:
-                self._cache.keep(key, lattice, value)
-        error = as_error(value)
-        if error is not None:
-            raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
-        return value
 
     # --- results ---
 
@@ -451,7 +343,7 @@ class Runner:
             self._history.request(request, "{} failed: FunctionNotFoundError")
             request.error = str(error), ""
             self._fail(request, NOT_FOUND)
-        except _NotSharedError:
+        except NotSharedError:
             self._history.request(request, "{} has arguments on another machine")
             request.error = RETURNED, ""
             self._fail(request, failure("has arguments on another machine", cause=cb.RemoteError.NOT_SHARED))
@@ -643,7 +535,7 @@ def _address(sink: Sink, layout: Layout) -> str:
 
 
 def _is_without_keys(result: Any) -> bool:
-    return isinstance(result, Failed) and isinstance(result.error, _KeysMissingError)
+    return isinstance(result, Failed) and isinstance(result.error, KeysMissingError)
 
 
 def _is_first(request: Request) -> bool:

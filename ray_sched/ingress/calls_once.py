@@ -19,7 +19,8 @@ from ray_sched.core.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import WATCH, accepted
+from ray_sched.wire.answer_forms import will_be_at
+from ray_sched.wire.codec import accepted
 
 REMEMBERED_S: Final = 3600.0
 MAX_REMEMBERED: Final = 1_000_000
@@ -66,7 +67,7 @@ class CallsOnce:
                 )
             if call.attempt <= known.attempt:
                 if call.reply_to:
-                    self._out.push(call.reply_to, call.id.encode(), WATCH + known.result_key.encode())
+                    self._out.push(call.reply_to, call.id.encode(), will_be_at(known.result_key))
                 return accepted(known.result_key)
         if len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")

@@ -48,8 +48,9 @@ from ray_sched.record_file import PendingRecords, restored
 from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
+from ray_sched.wire.answer_forms import will_be_at
 from ray_sched.wire.cloudburst_pb2 import RemoteError
-from ray_sched.wire.codec import BATCH_CALLS, WATCH, Reply, accepted, check_names, parse, refusal
+from ray_sched.wire.codec import BATCH_CALLS, Reply, accepted, check_names, parse, refusal
 from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
@@ -399,7 +400,7 @@ class CallHandler:
                 if kind == CALL:
                     self._events.add(ExecutorBusy(executor.address, now))
                 if reply_to := to[-1]:
-                    self.out.push(reply_to, to[0].encode(), WATCH + to[2].encode())
+                    self.out.push(reply_to, to[0].encode(), will_be_at(to[2]))
         elif not self._is_work_reported:  # the next heartbeat would be later
             self._report_needed(now)
 

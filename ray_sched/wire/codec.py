@@ -24,16 +24,6 @@ and its name, with spaces between them. See `core/programs.py`."""
 GOODBYE: Final = b"ray_sched:goodbye "
 """The same for a program that ends, with its id alone."""
 
-# A reply to a call with `reply_to` has two parts: the call's id, and its result as a serialized `Value`, or
-# one of these prefixes and a key. No serialized `Value` begins like them.
-STORED: Final = b"stored:"
-"""The result is at this key."""
-WATCH: Final = b"watch:"
-"""The result will be at this key."""
-PROGRESS: Final = b"running:"
-"""A `Progress` message follows. Only callers that have asked for items or prints get it."""
-RESULTS_ID: Final = "results"
-"""In the place of a call's id: the second part is a `Results` message."""
 BATCH_CALLS: Final = 100
 """Calls, or results, in one message."""
 BATCH_BYTES: Final = 30_000
@@ -42,8 +32,6 @@ MAX_UNREAD_ITEMS: Final = 256
 """A generator pauses while its caller has not read so many items..."""
 MAX_UNREAD_BYTES: Final = 1 << 22
 """...or bytes."""
-SHARED: Final = cb.Value(shared="file").SerializeToString()[:2]
-"""How a `Value` begins that is in shared memory."""
 ACCEPTED: Final = bytes(8)
 """Requests with a `reply_to` have an 8-byte number in their envelope. A reply with this number lists the
 numbers of all requests that were accepted since the last such reply."""

@@ -6,7 +6,6 @@ import queue
 
 import pytest
 
-from ray_sched.client import calls as calls_module
 from ray_sched.client.client import Client
 from ray_sched.client.connection import Connection
 from ray_sched.client.request_builders import Continuation
@@ -25,7 +24,8 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.values import dumps, error_value, failure, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import STORED, WATCH, refusal
+from ray_sched.wire.answer_forms import STORED, WATCH
+from ray_sched.wire.codec import refusal
 from tests.client.conftest import OK, FakeExecutor, FakeScheduler
 from tests.waiting import WAIT_S, eventually
 
@@ -108,7 +108,7 @@ def test_calls_end_if_the_scheduler_is_gone(
     scheduler: FakeScheduler, executor: FakeExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, seconds in {"SEARCH_PERIOD_S": 0.05, "CHECK_S": 0.1, "SILENT_S": 0.3}.items():
-        monkeypatch.setattr(calls_module, name, seconds)
+        monkeypatch.setattr(f"ray_sched.client.silent_calls.{name}", seconds)
     future = executor.client.call_dag("pipeline")
     assert not future.done(timeout_s=0.5)
     scheduler.answers.clear()

@@ -19,7 +19,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.codec import STORED
+from ray_sched.wire.answer_forms import STORED
 from tests.client.conftest import OK, FakeExecutor, FakeScheduler
 from tests.client.test_renewal import next_call, requests_until
 from tests.waiting import WAIT_S

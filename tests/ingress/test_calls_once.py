@@ -12,7 +12,8 @@ from ray_sched.errors import BadMessageError
 from ray_sched.ingress.calls_once import REMEMBERED_S, CallsOnce
 from ray_sched.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import WATCH, accepted
+from ray_sched.wire.answer_forms import WATCH
+from ray_sched.wire.codec import accepted
 
 CLIENT = "tcp://127.0.0.1:1"
 PROGRAM = "0123456789abcdex"

@@ -1,0 +1,159 @@
+"""Turns the arguments of requests into objects: from messages, from files, and from the key-value store."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final
+
+from ray_sched import file_transfers
+from ray_sched.client.shared_values import gone
+from ray_sched.core.destination import SHARED_VALUES
+from ray_sched.core.executing.events import (
+    DagRequest,
+    Request,
+    Run,
+)
+from ray_sched.core.executing.run_log import CANCELLED
+from ray_sched.core.programs import CancelledCalls
+from ray_sched.errors import ExecutionError, RaySchedError
+from ray_sched.executor.calling import (
+    Failed,
+    StoppedError,
+    spread,
+)
+from ray_sched.executor.dependencies import Dependencies
+from ray_sched.executor.lattice_values import clock_of, revealed
+from ray_sched.executor.missing_keys import MissingKeys
+from ray_sched.executor.outbox import Outbox
+from ray_sched.executor.value_cache import CachedValue, ValueCache
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.reference import CloudburstReference
+from ray_sched.values import (
+    as_error,
+    from_value,
+)
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+
+_HAS_FILES: Final = answer_forms.running(cb.Progress(has_files=True))
+
+
+class NotSharedError(Exception):
+    """An argument is in shared memory of another machine."""
+
+
+class KeysMissingError(Exception):
+    """The function did not run, because arguments refer to keys that do not exist yet. Without keys, it
+    has to wait for async calls."""
+
+    def __init__(self, keys: Sequence[str]) -> None:
+        self.keys = keys
+
+
+class ArgumentReader:
+    """Only the thread that holds the executor's lock may use it."""
+
+    def __init__(
+        self,
+        cache: ValueCache,
+        outbox: Outbox,
+        missing_keys: MissingKeys,
+        cancelled: CancelledCalls,
+        unlocked: AbstractContextManager[object],
+    ) -> None:
+        self._cache = cache
+        self._outbox = outbox
+        self._missing_keys = missing_keys
+        self._cancelled = cancelled
+        self._unlocked = unlocked
+        self._cached: dict[str, CachedValue] = {}
+
+    def release(self) -> None:
+        """Free the arguments that came from the cache. That takes time, so send the results first."""
+        if self._cached:
+            keys, self._cached = [*self._cached], {}
+            self._cache.prepare(keys)
+
+    def read(self, request: Request, spreads: bool) -> list[Any] | Failed:
+        """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
+        their own."""
+        try:
+            if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
+                raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
+            with self._unlocked:
+                values = request.arguments
+                arguments = [self._argument(value, request) for value in values]
+            if spreads:
+                arguments = spread(arguments, values)
+            if any([value.shared for value in values]) and request.origin:
+                with contextlib.suppress(RaySchedError):
+                    self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)
+            if isinstance(request, DagRequest):
+                arguments += request.given
+        except BaseException as error:
+            return Failed(error)
+        return arguments
+
+    def _argument(self, value: cb.Value, request: Request) -> Any:
+        try:
+            return from_value(value)
+        except FileNotFoundError:
+            if not value.shared:
+                raise
+        try:
+            place = request.origin, value.shared
+            content = self._cache.constant(
+                file_transfers.hash_of(*place), partial(file_transfers.get, *place)
+            )
+        except (OSError, ValueError) as error:
+            raise NotSharedError from error
+        return content.load()
+
+    def resolve(self, prepared: list[list[Any] | Failed], run: Run, dependencies: list[Dependencies]) -> None:
+        """Replace references by the values of their keys. Those to one key get the same object."""
+        keys: dict[str, bool] = {}
+        for arguments in prepared:
+            for each in () if isinstance(arguments, Failed) else arguments:
+                if isinstance(each, CloudburstReference):
+                    keys[each.key] = each.deserialize and keys.get(each.key, True)
+        if not keys:
+            return
+        found = self._cache.get_many(keys)
+        self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
+        for index, arguments in enumerate(prepared):
+            if isinstance(arguments, Failed):
+                continue
+            references = [each for each in arguments if isinstance(each, CloudburstReference)]
+            try:
+                if missing := [each.key for each in references if found[each.key] is None]:
+                    if any(key.startswith(SHARED_VALUES) for key in missing):
+                        raise gone()
+                    self._missing_keys.check(run.requests[index], missing)
+                    raise KeysMissingError(missing)
+                values: dict[tuple[str, bool], Any] = {}
+                for position, argument in enumerate(arguments):
+                    if isinstance(argument, CloudburstReference):
+                        place, lattice = (argument.key, argument.deserialize), found[argument.key]
+                        if place not in values:
+                            assert lattice is not None
+                            values[place] = self._referenced(argument, lattice)
+                            dependencies[index].read(argument.key, clock_of(lattice))
+                        arguments[position] = values[place]
+            except BaseException as error:
+                prepared[index] = Failed(error)
+
+    def _referenced(self, reference: CloudburstReference, lattice: Lattice | CachedValue) -> Any:
+        """Return the value that a reference stands for. Raises ExecutionError if it is a failed call's."""
+        key = reference.key
+        with self._unlocked:
+            value = revealed(lattice, reference.deserialize)
+            if reference.deserialize:
+                self._cache.keep(key, lattice, value)
+        error = as_error(value)
+        if error is not None:
+            raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
+        return value
