@@ -65,7 +65,7 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
             ingress.report(**executor, functions=[function], running=exists)
             dags = {name: dag(name, function).SerializeToString() if exists else None}
             learned = Update(1, next(updates), dags=dags)
-            ingress.in_loop(lambda now: ingress.loop.learn(learned, now))
+            ingress.in_loop(lambda now: ingress.loop.calls.learn(learned, now))
             ingress.until(lambda: len(ingress.executors()) == 1 + exists)
 
         def play(number: int) -> None:

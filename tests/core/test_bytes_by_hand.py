@@ -57,7 +57,7 @@ def test_a_schedule(
     )
     # With a field that this version does not know.
     received = cb.DagCall.FromString(call.SerializeToString() + delimited(15, b"unknown"))
-    sends = dispatcher().call_dag(received, 1.0, 1.6e9, "the-id")[1]
+    sends = dispatcher().place_dag(received, 1.0, 1.6e9, "the-id")[1]
     schedules = [cb.DagSchedule.FromString(body) for _, kind, body in sends if kind == SCHEDULE]
     assert len(schedules) == len(FUNCTIONS)
     for number, schedule in enumerate(schedules):
@@ -92,7 +92,7 @@ def test_a_schedule(
     )
 )
 def test_a_one_shot_call(call: cb.FunctionCall) -> None:
-    dispatched = dispatcher().call(call, 1.0)
+    dispatched = dispatcher().place(call, 1.0)
     ((_, _, body),) = dispatched[1]
     expected = cb.FunctionCall()
     expected.CopyFrom(call)
