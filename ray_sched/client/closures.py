@@ -2,7 +2,7 @@
 
 That holds for `lambda: work(x)`, `lambda x=x: work(x)` and `partial(work, x)` in a loop. They are pickled and
 loaded once, and the scheduler learns their run time. The values must be small and of built-in types. All
-other closures are functions of their own.
+other closures are functions of their own, and so is one that is called again: it gets its own run time.
 """
 
 from __future__ import annotations
@@ -31,24 +31,27 @@ class Closures:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._known: dict[Any, weakref.ref[Any] | RemoteFunction[..., Any] | None] = {}
-        """For each template: its first closure, and then its remote function, or None if it can have none."""
+        self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._known: dict[Any, RemoteFunction[..., Any] | bool] = {}
+        """For each template: True after its first closure; then its remote function, or False for none."""
 
     def split(self, function: Any) -> tuple[RemoteFunction[..., Any], list[Any]] | None:
         """Return what to call in the place of a function, and the first argument for that; None if the
         function has to be sent as it is."""
-        parts = _parts_of(function)
+        is_new = type(function) in (FunctionType, partial) and function not in self._seen
+        parts = _parts_of(function) if is_new else None
         if parts is None or vars(function) or not _is_small(parts[1]):
             return None
         key, values = parts
         if len(self._known) >= MAX_TEMPLATES:
             self._known.clear()
-        known = self._known.setdefault(key, weakref.ref(function))
-        if isinstance(known, weakref.ref):
-            if known() is function:
-                return None
-            known = self._known[key] = self._remote(function, key, len(values))
-        return None if known is None else (known, values)
+        self._seen.add(function)
+        known = self._known.get(key)
+        if known is None:
+            self._known[key] = True
+        elif known is True:
+            known = self._known[key] = self._remote(function, key, len(values)) or False
+        return (known, values) if isinstance(known, RemoteFunction) else None
 
     def _remote(self, function: Any, key: tuple[Any, ...], count: int) -> RemoteFunction[..., Any] | None:
         call: Callable[..., Any]
@@ -73,7 +76,7 @@ def _parts_of(function: Any) -> tuple[tuple[Any, ...], list[Any]] | None:
     """Return what identifies the template, and the values. A template keeps the objects with these ids."""
     if type(function) is partial:
         return (id(function.func),), [function.args, function.keywords]
-    if type(function) is not FunctionType or "<" not in function.__qualname__ or function.__kwdefaults__:
+    if "<" not in function.__qualname__ or function.__kwdefaults__:
         return None
     try:
         contents = [cell.cell_contents for cell in function.__closure__ or ()]

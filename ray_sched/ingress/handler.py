@@ -31,7 +31,7 @@ from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
 from ray_sched.core.policies import load_policy
 from ray_sched.core.programs import Program, Programs, detached, is_program, program_of
-from ray_sched.core.scaling import needed_by_calls
+from ray_sched.core.scaling import Needed, needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.errors import BadMessageError, CallCancelledError, NoResourcesError, RaySchedError
@@ -121,8 +121,9 @@ class CallHandler:
         self._updates = Subscriber()
         self._registered_us = 0
         """When the last function was registered, in microseconds of Unix time."""
-        self._is_work_reported = False
-        """Whether the Policy knows that there are calls."""
+        self._reported: Needed = {}
+        """How many executors the calls can use, as far as the Policy knows."""
+        self._sent_before = 0
         self._supply: Supply = {}
         self.requests = Ring(config.constants.remembered)
         """History of the requests that the Scheduler got."""
@@ -197,13 +198,20 @@ class CallHandler:
         if not self.synced.is_set():
             self._outside.request_state(now)
 
-    def _report_needed(self, now: float) -> None:
+    def sweep(self, now: float) -> None:
+        """Do what is due several times between two heartbeats."""
+        self.refuse_deferred(now)
+        self.replies.flush()
+        if self._reported and self._config.ray_address and self.sent == self._sent_before:
+            self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
+        self._sent_before = self.sent
+
+    def _report_needed(self, now: float, *, repeats: bool = True) -> None:
         """Tell the Policy how many executors the calls can use, for as long as there are calls."""
-        waiting = self._dispatcher.waiting
-        needed = needed_by_calls(waiting, self.table, self._plans, now)
-        if needed or self._is_work_reported:
-            self._events.add(CallsWaiting(needed), urgent=not self._is_work_reported)
-            self._is_work_reported = bool(needed)
+        needed = needed_by_calls(self._dispatcher.waiting, self.table, self._plans, now)
+        if needed != self._reported or (needed and repeats):
+            self._events.add(CallsWaiting(needed), urgent=not self._reported)
+            self._reported = needed
 
     def on_supply(self, supply: Supply) -> None:
         """The Policy says how many executors there are, and whether further ones may start."""
@@ -261,7 +269,7 @@ class CallHandler:
         except RaySchedError:
             self._once.forget(call)
             raise
-        if dispatched[1] or not self._is_work_reported:
+        if dispatched[1] or not self._reported:
             self._send(dispatched, now, of_one_shot(call, dispatched[0]))
         return dispatched[0]
 
@@ -401,7 +409,7 @@ class CallHandler:
                     self._events.add(ExecutorBusy(executor.address, now))
                 if reply_to := to[-1]:
                     self.out.push(reply_to, to[0].encode(), will_be_at(to[2]))
-        elif not self._is_work_reported:  # the next heartbeat would be later
+        elif not self._reported:  # the next heartbeat would be later
             self._report_needed(now)
 
     def send_waiting(self, now: float) -> None:

@@ -278,8 +278,7 @@ class IngressLoop:
                 self._events.flush_if_due(now)
                 if now >= next_sweep:
                     self._forwarding.sweep(now)
-                    self.calls.refuse_deferred(now)
-                    self.calls.replies.flush()
+                    self.calls.sweep(now)
                     readiness.check_all()  # in case a signal was missed
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:

@@ -74,6 +74,9 @@ def test_closures_that_differ_in_small_values_are_one_function(client, monkeypat
     futures = [client.submit(make(x), 7) for x in range(30)]
     assert [future.result(60) for future in futures] == [make(x)(7) for x in range(30)]
     assert len({*names[1:]}) == (1 if is_one_function else 29)
+    again = make(30)
+    assert client.submit(again, 7).result(60) == client.submit(again, 7).result(60)
+    assert names[-1] != names[1], "a closure that is called again has a run time of its own"
 
 
 def test_a_map_gives_each_function_the_arguments_of_a_single_call(client):
