@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -109,3 +110,14 @@ def test_the_folder_is_made_again_if_somebody_removed_it(
         assert write(np.zeros(100_000))
     finally:
         shared_files.folder.cache_clear()
+
+
+def test_offered_bytes_are_taken_once_and_need_no_copy() -> None:
+    digest = os.urandom(8).hex()
+    path = f"{shared_files.folder()}/{os.getpid()}-{digest}"
+    shared_files.offer(digest, b"content")
+    assert [shared_files.take_offer(each, path) for each in ("other", digest, digest)] == [False, True, False]
+    (part,) = shared_files.Content(path).parts
+    os.unlink(path)
+    assert part == b"content"
+    assert [shared_files.only_part_of(each) for each in (part, part[1:], memoryview(b""))] == [path, "", ""]

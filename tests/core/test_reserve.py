@@ -4,6 +4,7 @@ import pytest
 
 from ray_sched.core.reserve import QUIET_S, STUCK_S
 from ray_sched.core.scaling import needed_by_calls
+from ray_sched.wire import internal_pb2
 from tests.core.test_waiting_calls import CHAIN, Group
 
 
@@ -97,3 +98,11 @@ def test_many_functions_give_a_client_no_more_turns():
     for name in ("closure 1", "other"):
         group.finish(0)
         assert group.next()[0].name == name
+
+
+def test_the_first_run_on_a_new_executor_does_not_make_a_function_long(group):
+    status = internal_pb2.ThreadStatus(open=1)
+    for name in ("short", "new"):
+        status.run_times.add(function=name, microseconds=500_000, is_first=True)
+    group.dispatcher.on_load(("10.0.0.1", 0), status, group.now)
+    assert (group.table.run_us["short"], group.table.run_us["new"]) == (2000, 500_000)

@@ -6,6 +6,7 @@ import time
 from fractions import Fraction
 from functools import partial
 
+import numpy as np
 import pytest
 
 import ray_sched
@@ -123,3 +124,14 @@ def test_a_call_that_ends_its_executor_costs_itself_alone(client, tmp_path):
     assert all(future.result() == x for x, future in enumerate(futures) if x not in died)
     runs = (tmp_path / "runs").read_text().split()
     assert died == {1500} and len(runs) == len(set(runs))
+
+
+def test_no_call_sees_what_another_one_wrote_into_a_large_variable(client):
+    values = np.arange(500_000)
+
+    @client.function
+    def change():
+        values[-1] += 1
+        return int(values[0]), int(values[-1])
+
+    assert [change().result(60) for _ in range(8)] == [(0, 500_000)] * 8
