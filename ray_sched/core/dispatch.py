@@ -180,9 +180,10 @@ class Dispatcher:
             if dispatched is not None:
                 return dispatched
         queue, client = self._queue_of(plan), call.client_id or call.reply_to or client
-        executor = None if call.depth else self._reserved_for(queue, client, self._work_us(plan), now)
+        run_us = self._work_us(plan)
+        executor = None if call.depth else self._reserved_for(queue, client, run_us, now)
         if executor is not None or (queue.deepest < 0 and self._table.room[queue.kind].available.items):
-            return self._send_dag(plan, call, call_id, now, unix_s, now, client, executor)
+            return self._send_dag(plan, call, call_id, now, unix_s, now, client, run_us, executor)
         response_id, continued = call.output_key or call_id, call.HasField("continuation")
         to = Destination.of_dag_call(call, response_id).plain()
         number, body = next(self._numbers), call.SerializeToString()
@@ -231,7 +232,7 @@ class Dispatcher:
             if call.is_dag:
                 plan, message = self._plan(call.name), cb.DagCall.FromString(call.body)
                 return call, self._send_dag(
-                    plan, message, call.id, now, call.unix_s, call.at, call.client, executor
+                    plan, message, call.id, now, call.unix_s, call.at, call.client, run_us, executor
                 )
             executor = executor or self._choice.for_waiting(call, self.waiting.count, now)
             if executor is None:  # the policy refuses all of them
@@ -398,7 +399,7 @@ class Dispatcher:
 
     def _send_dag(
         self, plan: Plan, call: cb.DagCall, call_id: str, now: float, unix_s: float, came_at: float,
-        client: Client, executor: Executor | None,
+        client: Client, run_us: int, executor: Executor | None,
     ) -> Dispatched:  # fmt: skip
         """Place a DAG call on executors that report their load. One of them has room: `executor`, if
         given."""
@@ -407,7 +408,7 @@ class Dispatcher:
         if plan.is_chain:
             executor = executor or self._choice.for_chain(plan, requests, now)
             self._choice.set_last(plan.name, executor)
-            number = self._table.add_run(executor, self._work_us(plan), now)
+            number = self._table.add_run(executor, run_us, now)
             picked, sends = [executor] * len(plan.names), self.messages.chain(plan, fields, executor, number)
         else:
             for kind in plan.kinds:
