@@ -110,6 +110,7 @@ class Choice:
         """Return the executor of each function, and the number of its run. Each run is counted."""
         table = self._table
         places: dict[int, tuple[Executor, int]] = {}
+        reserved = {executor.kind: executor} if executor is not None and executor.is_reserved else {}
         # The sources come first, because they can start at once. Each run counts for the next choice.
         for position in dict.fromkeys([*(position for position, _ in plan.sources), *range(len(plan.names))]):
             function = plan.functions[position]
@@ -117,7 +118,7 @@ class Choice:
             if executor is None and room.available.items:
                 request = requests.get(function.name, function.request)
                 executor = self._pick_with_room(room, request, function.name, now)
-            executor = executor or self._pick_least_busy(function.kind)
+            executor = executor or reserved.get(function.kind) or self._pick_least_busy(function.kind)
             run_us = table.run_us.get(function.name, LONG_US)
             places[position] = executor, table.add_run(executor, run_us, now)
             executor = None

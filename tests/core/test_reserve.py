@@ -5,7 +5,7 @@ import pytest
 from ray_sched.core.reserve import QUIET_S, STUCK_S
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.wire import internal_pb2
-from tests.core.test_waiting_calls import CHAIN, Group
+from tests.core.test_waiting_calls import CHAIN, DIAMOND, Group
 
 
 def group_of(executors):
@@ -46,6 +46,11 @@ def test_short_calls_and_chains_pass_the_long_ones(group):
     group.finish(reserved)
     assert group.next()[0].id == "waits"
     assert group.dispatcher.next_waiting(group.now) is None
+
+
+def test_no_branch_of_a_short_dag_gets_behind_a_long_call(group):
+    group.table.set_run_time("d", 100)
+    assert [short_call(group)] * 4 == group.call_dag(DIAMOND)
 
 
 def test_long_calls_get_all_executors_when_no_short_ones_come(group):
