@@ -30,6 +30,7 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 from ray_sched.cluster import local_mode, names, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.messages import ExecutorInfo, Supply, SupplyOfKind
+from ray_sched.cluster.ray_environment import PostponedSerializers
 from ray_sched.config import Config, KindConfig
 from ray_sched.core.executor import Address
 from ray_sched.core.scaling import Needed, Placed, Scaling
@@ -80,6 +81,8 @@ def _remote(cls: str, local_name: str) -> Any:
     groups = getattr(plain, "CONCURRENCY_GROUPS", {})
     if local_name:
         plain = local_mode.adapted(plain, local_name, groups)
+    else:  # Ray loads the class before it reads the first argument
+        plain = type(attribute, (plain,), {"__module__": module, "_serializers": PostponedSerializers()})
     return ray.remote(concurrency_groups=groups)(plain) if groups else ray.remote(plain)
 
 

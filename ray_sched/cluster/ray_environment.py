@@ -99,3 +99,32 @@ def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
     finally:
         for name, start in before.items():
             setattr(Node, name, start)
+
+
+class PostponedSerializers:
+    """An actor's process that unpickles this object starts without Ray's serializers for other packages.
+
+    To register them, Ray imports pyarrow, NumPy, pydantic and Starlette: a third of an actor's start. No
+    actor sends such objects. They are registered when a function on an executor gives an object to Ray.
+    """
+
+    def __reduce__(self) -> tuple[Callable[[], None], tuple[()]]:
+        return _postpone_serializers, ()
+
+
+def _postpone_serializers() -> None:
+    from ray.util import serialization_addons
+
+    from ray_sched.client import nesting
+
+    register = serialization_addons.apply
+
+    def postpone(context: Any) -> None:
+        def serialize(value: Any) -> Any:
+            if nesting.caller.get() and vars(context).pop("serialize", None):
+                register(context)
+            return type(context).serialize(context, value)
+
+        context.serialize = serialize
+
+    serialization_addons.apply = postpone
