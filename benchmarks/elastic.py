@@ -1,6 +1,6 @@
 """How a cluster follows the work: ray_sched and Ray tasks in turns, on nodes that Ray's autoscaler starts.
 
-    python -m benchmarks.elastic [--rounds 1] [--only long,short,trickle] [--nodes 4]
+    python -m benchmarks.elastic [--rounds 3] [--only long,short,trickle] [--nodes 4]
 
 Each part begins without a node for work, and ends with quiet time until there is none again:
 
@@ -164,7 +164,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default=",".join(RUNS))
     parser.add_argument("--nodes", type=int, default=4, help="that the autoscaler may start")
     parser.add_argument("--idle", type=float, default=0.5, help="executor.idle_timeout_s")
@@ -200,15 +200,15 @@ def show(measured: Measured) -> str:
 
 
 def report(found: dict[tuple[str, str], list[Measured]]) -> int:
-    """Print the means, and compare them; returns 1 if a limit is missed."""
+    """Print the medians, and compare them; returns 1 if a limit is missed."""
     missed = []
-    means = {
-        key: Measured(*(statistics.mean(column) for column in zip(*measured, strict=True)))
+    medians = {
+        key: Measured(*(statistics.median(column) for column in zip(*measured, strict=True)))
         for key, measured in found.items()
     }
-    print("\nMeans")
+    print("\nMedians")
     for run in dict.fromkeys(run for run, _ in found):
-        own, other = means[run, "ours"], means[run, "ray"]
+        own, other = medians[run, "ours"], medians[run, "ray"]
         took, used = own.took_s / other.took_s, own.node_s / other.node_s
         print(f"{run:8} ours  {show(own)}\n{run:8} ray   {show(other)}")
         print(f"{'':14} {took:.2f} times the time, {used:.2f} times the node-seconds of Ray tasks")

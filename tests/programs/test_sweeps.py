@@ -134,6 +134,21 @@ except ray_sched.BadMessageError as error:
     assert "Ray's ObjectRef cannot be sent: return" in program.run()
 
 
+def test_functions_give_objects_to_ray_that_need_its_serializers(program: Program) -> None:
+    program.write({
+        "main.py": CONNECT + """
+def there_and_back():
+    import pyarrow, ray
+    table = pyarrow.table({"a": range(100_000)}).slice(7, 2)
+    copy = ray.get(ray.put(table))
+    return copy.to_pydict(), copy.get_total_buffer_size() < 1000
+
+print(client.submit(there_and_back).result(timeout=100))
+"""
+    })  # fmt: skip
+    assert program.run() == "({'a': [7, 8]}, True)\n"
+
+
 def test_dag_of_many_steps(program: Program) -> None:
     program.write({
         "main.py": CONNECT + """
