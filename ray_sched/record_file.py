@@ -40,11 +40,11 @@ class RecordFile:
             file.flush()
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
-        self._end = max((end for _, end, _ in read(self.content())), default=0)
+        self._end = max((end for _, end, _ in read(self._map)), default=0)
 
-    def content(self) -> bytes:
-        """Return a copy of the file for `read`."""
-        return self._map[:]
+    def content(self, start: int = LENGTH_BYTES) -> bytes:
+        """Return a copy of the records from this position on, for `read`."""
+        return self._map[start - LENGTH_BYTES : self._end]
 
     def append(self, record: bytes) -> int | None:
         """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""
@@ -78,7 +78,7 @@ class RecordFile:
         self._map.close()
 
 
-def read(content: bytes) -> Iterator[tuple[int, int, Any]]:
+def read(content: bytes | mmap.mmap) -> Iterator[tuple[int, int, Any]]:
     """Yield the start, the end and the value of each record. Removed ones are None."""
     start = LENGTH_BYTES
     while size := int.from_bytes(content[start - LENGTH_BYTES : start], "little"):

@@ -48,12 +48,14 @@ def prepare_process(config: Config, role: str) -> None:
 
 
 def prepare_hot_process(config: Config, role: str) -> None:
-    """Set up logging and the limit of open files, except in Ray's local mode: there the process belongs to
-    the program."""
+    """Set up logging, the limit of open files, and how the kernel treats this process. Not in Ray's local
+    mode: there the process belongs to the program."""
     if not local_mode.is_on():
         configure(config, role)
         raise_file_limit()
         set_kill_order(role)
+        if role not in BACKGROUND_ROLES:
+            take_own_share()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 
@@ -64,6 +66,15 @@ def set_kill_order(role: str) -> None:
         node = int(Path(f"/proc/{os.getppid()}/oom_score_adj").read_text())
         score = node + EXECUTOR_KILL_SCORE * names.is_executor(role)
         Path("/proc/self/oom_score_adj").write_text(str(min(score, MAX_KILL_SCORE)))
+
+
+def take_own_share() -> None:
+    """Start a session. Outside of containers, Linux divides the cores among sessions first (sched(7),
+    autogroups). In the session of its node, this process would wait whenever the others have used up their
+    common share."""
+    with contextlib.suppress(OSError):
+        os.setpgid(0, os.getpgid(os.getppid()))  # the leader of a process group cannot start a session
+        os.setsid()
 
 
 def raise_file_limit() -> None:

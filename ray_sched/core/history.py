@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
@@ -120,6 +120,10 @@ class Decisions:
         decisions = map(Decision.of, self._ring.copy())
         found = [decision for decision in decisions if _concerns(decision, name)]
         return [line for decision in found[-MAX_FOUND:] for line in _describe(decision, policy, table)]
+
+    def names_of(self, ids: Collection[str]) -> list[str]:
+        """Return the functions and DAGs of these calls. Only for the dispatcher's thread."""
+        return [entry[3] for entry in self._ring if entry[1] in ids]
 
     def after(self, at: float, most: int) -> list[Decision]:
         found: list[Decision] = []

@@ -63,8 +63,9 @@ class SentCalls(Protocol):
     """The call log; see `ingress/call_log.py`."""
 
     def add(self, call: tuple[Any, ...]) -> None: ...
-    def snapshot(self) -> Iterable[SentCall]:
-        """Return the present entries. It is fast, but to read them is slow."""
+    def snapshot(self, after: float = ..., executors: Set[Address] | None = None) -> Iterable[SentCall]:
+        """Return the present entries, at least those after this time for these executors. Calls wait
+        while they are copied, and to read them is slow."""
 
 
 TriggersSeen = tuple[str, int]
@@ -304,10 +305,11 @@ class LostCallDetector:
             still_open = tuple(call for call, at in self._open.values() if now - at >= GRACE_S)
         if not (ended or cut or before_restart or self._not_sent or still_open):
             return None
+        after = min((since for since, _ in (*ended.values(), *cut.values())), default=now)
         self._current = Check(
             now - LOST_CALL_TIMEOUT_S,
             before_restart,
-            self._log.snapshot() if ended or cut else (),
+            self._log.snapshot(after, {*ended, *cut}) if ended or cut else (),
             ended,
             cut,
             tuple(self._not_sent.values()),

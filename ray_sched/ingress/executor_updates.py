@@ -103,10 +103,8 @@ class ExecutorUpdates:
             for ended in message.ended:
                 self.call_counts.add(ended.function, ended.done, ended.failed)
             if message.died:  # the executor's journal does not have their functions
-                died = set(message.died)
-                for decision in self._dispatcher.decisions.after(0.0, self._config.constants.remembered):
-                    if decision.id in died:
-                        self.call_counts.add(decision.name, 0, 1)
+                for name in self._dispatcher.decisions.names_of(set(message.died)):
+                    self.call_counts.add(name, 0, 1)
             if message.HasField("done_s") and self._dispatcher.has_received_all(message):
                 self._lost.done(address, now - message.done_s)
         else:

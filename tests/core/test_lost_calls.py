@@ -51,7 +51,7 @@ class Ingress:
         at, executors, destination, continued = call
         self._log.append(SentCall(at, executors, Destination(*destination), continued))
 
-    def snapshot(self) -> list[SentCall]:
+    def snapshot(self, after=0.0, executors=None) -> list[SentCall]:
         return [*self._log]
 
     def send(self, key: str, now: float, *executors: Address, continued: bool = False) -> None:

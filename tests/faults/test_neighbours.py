@@ -102,6 +102,7 @@ def neighbours() -> Iterator[None]:
             [sys.executable, "-c", CONNECT + program],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            start_new_session=True,  # as programs of other terminals and services
             text=True,
         )
         for name, program in PROGRAMS.items()
@@ -128,4 +129,6 @@ def test_programs_that_take_much_do_not_harm_others(group: Foreground) -> None:
         check(client, history)
     assert [(call.what, call.future.exception()) for call in history.calls if call.outcome == "error"] == []
     assert others(group) == before
+    ingress = next(process.pid for process in actors_of(group) if "Ingress" in process.name())
+    assert os.getsid(ingress) == ingress, "it has its own share of the cores"
     assert beside_s <= MOST * alone_s

@@ -40,6 +40,20 @@ def test_a_killed_process_leaves_its_calls_to_the_next_one(path: Path, together:
     assert list(CallLog(path, FILE_BYTES).snapshot()) == calls
 
 
+def test_after_a_death_only_the_latest_calls_of_that_executor_are_read(path: Path) -> None:
+    log, calls = CallLog(path, 2**20), [call(number) for number in range(1, 12_000)]
+    for each in calls:
+        if each.at == 9000:
+            log = CallLog(path, 2**20)  # a new process continues
+        log.add(fields(each))
+    for after in (5000.0, 8999.0, 9500.0, 11_998.0, 11_999.0):
+        found = set(log.snapshot(after, {("10.0.0.1", 2)}))
+        wanted = {each for each in calls if each.at > after and each.executors == (("10.0.0.1", 2),)}
+        assert wanted <= found
+        assert {each.executors for each in found} <= {(("10.0.0.1", 2),)}
+        assert after < 9000 or len(found) < len(wanted) + 100
+
+
 def test_the_log_keeps_at_least_half_of_what_fits_and_always_the_latest(path: Path) -> None:
     rng, calls = random.Random(3), list[SentCall]()
     log = CallLog(path, 2 * FILE_BYTES)
