@@ -49,10 +49,13 @@ def tops() -> list[str]:
 def find() -> int:
     """Look for modules that were loaded or reloaded. Return a number that changes if there are any."""
     global _count, _version
-    if len(sys.modules) == _count and all(
-        [module.__spec__ is spec and sys.modules.get(name) is module for name, module, spec in _own]
-    ):  # nearly always: calls are frequent
-        return _version
+    if len(sys.modules) == _count:  # nearly always: calls are frequent
+        loaded_as = sys.modules.get
+        for name, module, spec in _own:
+            if module.__spec__ is not spec or loaded_as(name) is not module:
+                break
+        else:
+            return _version
     _count = len(sys.modules)
     loaded = list(sys.modules.items())
     for name, module in loaded:

@@ -12,6 +12,8 @@ import os
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import accumulate
+from operator import add
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -58,11 +60,24 @@ class RecordFile:
         self._end = end
         return start
 
+    def extend(self, records: Sequence[bytes]) -> list[int] | None:
+        """As `append`, for at least one record. Adds all or none."""
+        lengths = [len(record).to_bytes(LENGTH_BYTES, "little") for record in records]
+        first = self._end + LENGTH_BYTES
+        *starts, end = accumulate([len(record) + LENGTH_BYTES for record in records], initial=first)
+        if end > self.size:
+            return None
+        self._map[first:end] = b"".join(map(add, records, [*lengths[1:], END]))
+        self._map[self._end : first] = lengths[0]
+        self._end = end - LENGTH_BYTES
+        return starts
+
     def record(self, start: int) -> bytes:
         return self._map[start : start + int.from_bytes(self._map[start - LENGTH_BYTES : start], "little")]
 
-    def remove(self, start: int) -> None:
-        self._map[start] = REMOVED
+    def remove(self, *starts: int) -> None:
+        for start in starts:
+            self._map[start] = REMOVED
 
     def begin(self, start: int) -> None:
         last = start + int.from_bytes(self._map[start - LENGTH_BYTES : start], "little") - 1
@@ -136,15 +151,26 @@ class PendingRecords(Generic[Record]):
             self._starts[number] = start
             self._latest = number
 
-    def remove(self, number: int) -> None:
-        """Remove a record if it is still there."""
+    def add_all(self, records: Sequence[tuple[Any, ...]], *, will_begin: bool = False) -> None:
+        """As `add`, for at least one record. Each one has its number before its fields."""
+        ending = _NOT_BEGUN * will_begin
+        bodies = [marshal.dumps(record) + ending for record in records]
         with self._lock:
-            start = self._starts.pop(number, None)
-            if start is None:
-                return
+            starts = self._file.extend(bodies)
+            if starts is None:
+                self._rewrite(sum(map(len, bodies)) + LENGTH_BYTES * len(bodies))
+                starts = self._file.extend(bodies)
+                assert starts is not None
+            self._starts.update(zip([record[0] for record in records], starts, strict=True))
+            self._latest = records[-1][0]
+
+    def remove(self, *numbers: int) -> None:
+        """Remove records if they are still there."""
+        with self._lock:
+            starts = [self._starts.pop(number) for number in numbers if number in self._starts]
             if self._starts:
-                self._file.remove(start)
-            else:
+                self._file.remove(*starts)
+            elif starts:
                 self._file.clear()
 
     def progress(self) -> tuple[int, int]:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import hashlib
 import itertools
 import mmap
 import os
@@ -36,6 +35,8 @@ from typing import Any, BinaryIO, Final
 
 with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared memory for these files
     import fcntl
+
+from blake3 import blake3
 
 from ray_sched import pickling, unpickling
 from ray_sched.wire.datagrams import shared_folder
@@ -329,19 +330,19 @@ def read(name: str) -> Any:
     return Content(_path(name)).load()
 
 
-def offer(digest: str, content: bytes) -> None:
+def offer(key: str, content: bytes) -> None:
     """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
     with (
         contextlib.suppress(OSError),
-        new_file(_path(f"{_new_name()}-{digest}{OFFER}"), may_reuse=False) as (file, _),
+        new_file(_path(f"{_new_name()}-{key}{OFFER}"), may_reuse=False) as (file, _),
     ):
         write_parts(file, [memoryview(content)])
 
 
-def take_offer(digest: str, path: str) -> bool:
+def take_offer(key: str, path: str) -> bool:
     """Move an offered file to this path. Returns False if there is none."""
     for file in _files():
-        if file.name.endswith(f"-{digest}{OFFER}"):
+        if file.name.endswith(f"-{key}{OFFER}"):
             with contextlib.suppress(OSError):
                 os.rename(file.path, path)
                 return True
@@ -354,8 +355,13 @@ def is_own(name: str) -> bool:
 
 def hash_of(name: str) -> str:
     """Return the hash of a file's object. Raises FileNotFoundError."""
-    parts = Content(_path(name)).parts
-    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()
+    return digest("".join(map(digest, Content(_path(name)).parts)).encode())
+
+
+def digest(content: bytes | memoryview) -> str:
+    """Return the hash of a large content. With SHA-256, that takes longer than to send it."""
+    hashed = blake3(content)  # with one thread: a pool would not survive a fork
+    return hashed.hexdigest(16)
 
 
 @contextlib.contextmanager

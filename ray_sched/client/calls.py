@@ -43,7 +43,7 @@ from ray_sched.client.remote_errors import title
 from ray_sched.client.renewal import Register, Renewals
 from ray_sched.client.replies import response_in
 from ray_sched.client.request_builders import Continuation, build_call, build_dag_call, build_small_call
-from ray_sched.client.retries import QUEUE_FULL, Retry, retry_after
+from ray_sched.client.retries import QUEUE_FULL, Retry, may_be_error, retry_after
 from ray_sched.client.silent_calls import LONGEST_POLL_S, SilentCalls
 from ray_sched.client.streams import Items
 from ray_sched.core.destination import ONCE
@@ -454,8 +454,12 @@ class Calls:
         """An executor sent a result, or where it is."""
         if id == RESULTS_ID:
             results = parse(cb.Results, value)
-            for each in zip(results.ids[:], results.values[:], strict=True):
-                self._on_result(*each)
+            for each, result in zip(results.ids[:], results.values[:], strict=True):
+                call = self._in_flight.get(each)
+                if call is not None and call.held is None and _is_usual(result):
+                    self._finish(call, result)
+                else:
+                    self._on_result(each, result)
             return
         call, answer = self._in_flight.get(id), answer_forms.read(value)
         if call is None:
@@ -509,12 +513,17 @@ class Calls:
             self._ended_streams[call.id] = call.items
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
-            call.future.set_result(result)  # type: ignore[arg-type]  # see `Future`
+            call.future.set_result(result)
 
     def _fail(self, call: OpenCall, error: BaseException) -> None:
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_exception(error)
+
+
+def _is_usual(answer: bytes) -> bool:
+    """Return whether an answer is a small result, and no error."""
+    return len(answer) < LARGE_BYTES and answer_forms.is_result(answer) and not may_be_error(answer)
 
 
 @lru_cache(maxsize=1024)

@@ -57,7 +57,10 @@ class Captured:
 
     def is_same(self) -> bool:
         """Return whether all names still have the same values."""
-        return all([look_up() is value for look_up, value in self._used])
+        for look_up, value in self._used:  # noqa: SIM110 - twice as fast, and each call needs it
+            if look_up() is not value:
+                return False
+        return True
 
     def _visit(self, value: Any) -> None:
         if isinstance(value, _CONSTANTS) or is_imported(value):

@@ -87,6 +87,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         self._name = name
         self._consistency = consistency
         self._options = options
+        self._register = name.register if isinstance(name, Registration) else None
         self.function = name.function if isinstance(name, Registration) else function
 
     @property
@@ -222,7 +223,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             response_key=response_key,
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
-            register=self._name.register if isinstance(self._name, Registration) else None,
+            register=self._register,
             items=items,
             function=body,
         )

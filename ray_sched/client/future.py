@@ -65,6 +65,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     """
 
     numbers: ClassVar[itertools.count[int]] = itertools.count()
+    # Few futures need lists for these, and each object makes garbage collection slower.
+    _done_callbacks: Any = ()
+    _waiting: Any = ()
 
     def __init__(
         self,
@@ -83,8 +86,6 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         condition: Any = _Condition()
         self._condition, condition.waiting = condition, None
         self._state, self._result, self._exception = PENDING, None, None
-        self._waiters = []
-        self._done_callbacks: list[Any] = []
         self._receive_until = receive_until
         self._cancel = cancel
         self._host = host
@@ -98,6 +99,28 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """Keeps the result's file in shared memory."""
         self._outcome: tuple[Any, BaseException | None] | None = None
         """The result as an object, or the function's error."""
+
+    @property
+    def _waiters(self) -> Any:  # type: ignore[override]
+        """For `concurrent.futures.wait` and `as_completed`, which hold the lock."""
+        if self._waiting == ():
+            self._waiting = []
+        return self._waiting
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        """Call `fn` with this future when it is done; at once if it is done already."""
+        with self._condition:
+            if self._done_callbacks == ():
+                self._done_callbacks = []
+        super().add_done_callback(fn)
+
+    def set_result(self, result: Any) -> None:
+        with self._condition:
+            if self._state == PENDING and not self._waiting and not self._done_callbacks:
+                self._result, self._state = result, FINISHED
+                self._condition.notify_all()
+                return
+        super().set_result(result)
 
     @property
     def why(self) -> str:

@@ -6,7 +6,6 @@ stored like a function without a public name, under its hash. The function's pic
 
 from __future__ import annotations
 
-import hashlib
 import pickle
 from collections import deque
 from typing import Any, Final, NamedTuple
@@ -15,6 +14,7 @@ from ray_sched import unpickling
 from ray_sched.client import nesting
 from ray_sched.core.registry import FUNCTIONS, GENERATED_MARK
 from ray_sched.errors import FunctionNotFoundError
+from ray_sched.shared_files import digest
 from ray_sched.values import PROTOCOL
 
 LARGE_BYTES: Final = 1 << 20
@@ -71,7 +71,7 @@ def _piece(view: memoryview) -> Piece:
         if len(piece.content) == len(view) and piece.content.startswith(view):
             return piece
     content = bytes(view)
-    piece = Piece(f"data{GENERATED_MARK}{hashlib.sha256(content).hexdigest()[:32]}", content)
+    piece = Piece(f"data{GENERATED_MARK}{digest(content)}", content)
     _latest.appendleft(piece)
     while sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
         _latest.pop()

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
@@ -37,7 +38,8 @@ home: Home | None = None
 """None if this process is not an executor."""
 
 
-class Caller(NamedTuple):
+@dataclass(eq=False, slots=True)
+class Caller:
     """A function that runs here."""
 
     depth: int
@@ -49,7 +51,7 @@ class Caller(NamedTuple):
     library: Any = None
     """What functions from `Client.register` get as their first argument."""
     request: Any = None
-    """The call that it runs for."""
+    """The call that it runs for now."""
 
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)

@@ -160,11 +160,8 @@ def build_small_call(
         if (value := dumps_small(argument)) is None:
             return None
         values += delimited(_VALUES, value)
-    return (
-        _head(name, nesting.depth_of_calls(), common)
-        + delimited(_ARGUMENTS, values)
-        + delimited(_ID, id.encode())
-    )
+    head = _head(name, nesting.depth_of_calls(), common)
+    return b"".join((head, delimited(_ARGUMENTS, values), delimited(_ID, id.encode())))
 
 
 @lru_cache(maxsize=1024)

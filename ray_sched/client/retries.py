@@ -48,12 +48,16 @@ class Retry(NamedTuple):
 QUEUE_FULL: Final = Retry(RETRY_AFTER_MS / 1000)
 
 
+def may_be_error(result: bytes) -> bool:
+    return result.find(b"ERROR", 0, 64) >= 0
+
+
 def retry_after(result: bytes | Lattice, options: Options, failures: int, what: str) -> Retry | None:
     """Return how to repeat a call that had this result; None if it is not repeated.
 
     `failures` is how often it has failed, with this time. `what` names the call in errors.
     """
-    if isinstance(result, bytes) and b"ERROR" not in result[:64]:  # nearly always
+    if isinstance(result, bytes) and not may_be_error(result):  # nearly always
         return None
     try:
         value = parse(cb.Value, result if isinstance(result, bytes) else payload_of(result))

@@ -8,7 +8,6 @@ a day, unless their program renews them.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 from collections.abc import Callable
 from functools import partial
@@ -24,6 +23,7 @@ from ray_sched.core.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.shared_files import digest
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
@@ -82,7 +82,7 @@ class SharedValues:
     def add(self, value: bytes) -> Shared[Any]:
         """Upload a serialized `Value`. Raises KvsError."""
         number = next(self._numbers)
-        key = f"{SHARED_VALUES}{self._program}/{number}/{hashlib.sha256(value).hexdigest()[:32]}"
+        key = f"{SHARED_VALUES}{self._program}/{number}/{digest(value)}"
         self._kvs.put_expiring(key, value, EXPIRES_S)
         self._since[key] = next(Future.numbers)
         shared: Shared[Any] = Shared(key)

@@ -103,7 +103,11 @@ class SilentCalls:
         """Read the results that could not be sent to this client: they are stored at the calls' ids."""
         self._search_planned.release()
         now = time.monotonic()
-        old = [id for id, call in list(self._in_flight.items()) if now - call.sent_at >= SEARCH_PERIOD_S]
+        old = [
+            call.id
+            for call in [*self._in_flight.values()]
+            if now - call.sent_at >= SEARCH_PERIOD_S and call.id
+        ]
         if self._in_flight:
             self._plan_search()
         if not old:

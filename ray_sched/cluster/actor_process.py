@@ -54,8 +54,7 @@ def prepare_hot_process(config: Config, role: str) -> None:
         configure(config, role)
         raise_file_limit()
         set_kill_order(role)
-        if role not in BACKGROUND_ROLES:
-            take_own_share()
+        take_own_share()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 

@@ -47,6 +47,7 @@ class Availability:
 
     def __init__(self, config: Config) -> None:
         self._policy = config.policy
+        self.limits_calls = bool(config.policy.max_recent_calls)
         self._is_standalone = config.standalone
         self.executors: dict[Address, Executor] = {}
         self.functions: dict[str, ExecutorPool] = {}
@@ -71,12 +72,12 @@ class Availability:
 
     # --- executors that report their load ---
 
-    def add_run(self, executor: Executor, run_us: int, now: float) -> int:
-        """Count a run that is sent to an executor. Return the number of runs that it was sent so far."""
-        executor.sent = sent = (executor.sent + 1) & COUNT_MASK
+    def add_run(self, executor: Executor, run_us: int, now: float, runs: int = 1) -> int:
+        """Count runs that are sent to an executor. Return the number of runs that it was sent so far."""
+        executor.sent = sent = (executor.sent + runs) & COUNT_MASK
         executor.sent_at = now
-        executor.runs.append(run_us)
-        executor.left_us = left_us = executor.left_us + run_us
+        executor.runs.extend((run_us,) * runs)
+        executor.left_us = left_us = executor.left_us + run_us * runs
         if left_us >= ROOM_US:
             self._update_room(executor)
         return sent

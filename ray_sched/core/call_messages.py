@@ -75,6 +75,14 @@ class CallMessages:
             )
         ]
 
+    def one_shots(self, name: str, messages: Sequence[bytes], numbers: Sequence[int]) -> list[bytes]:
+        """As `one_shot`, for calls to one executor."""
+        fields, ingress = self._codes.get(name.removesuffix(SEVERAL), b"") + NUMBER_TAG, self._ingress
+        return [
+            b"".join((message, fields, number.to_bytes(4, "little"), ingress))
+            for message, number in zip(messages, numbers, strict=True)
+        ]
+
     def chain(self, plan: Plan, fields: list[bytes], executor: Executor, number: int) -> Sends:
         fields += [self._chain_codes.get(name, b"") for name in plan.names]
         schedule = plan.schedules[plan.sources[0][0]]

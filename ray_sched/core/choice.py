@@ -14,12 +14,14 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
-from ray_sched.core.availability import LONG_US
+from ray_sched.core.availability import LONG_US, ROOM_US
 from ray_sched.core.dag_plans import Plan
+from ray_sched.core.destination import Destination
 from ray_sched.core.executor import Executor
 from ray_sched.core.executor_table import ExecutorPool, ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
 from ray_sched.core.references import may_refer, references_of
+from ray_sched.core.unreceived_calls import can_be_returned
 from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -40,6 +42,11 @@ request_without_references: Final = lru_cache(maxsize=1024)(Request)
 """Cached, because calls name the same functions again and again."""
 
 
+def _may_follow(call: WaitingCall) -> bool:
+    """Behind a long call, these come back to their client. It sends them again with a priority."""
+    return not call.priority and can_be_returned(Destination(*call.to))
+
+
 class Choice:
     def __init__(self, table: ExecutorTable, policy: Policy, rng: Rng) -> None:
         self._table = table
@@ -53,7 +60,6 @@ class Choice:
         self, name: str, kind: str, message: bytes, now: float, call: cb.FunctionCall | None = None
     ) -> Executor | None:
         """Return the executor for a one-shot call; None if it has to wait."""
-        # Behind a long call, these come back to their client. It sends them again with a priority.
         if call is not None and call.takes_batch and not call.priority and not call.response_key:
             last = self._being_filled(name, kind, message, now)
             if last is not None and last.left_us < WAKING_US:
@@ -85,9 +91,22 @@ class Choice:
     def for_waiting(self, call: WaitingCall, waiting: int, now: float) -> Executor | None:
         """As `for_call`, for the first of so many waiting calls."""
         last = self._being_filled(call.name, call.kind, call.body, now)
-        if last is not None and waiting > PLENTY * len(self._table.executors):
+        if last is not None and (
+            waiting > PLENTY * len(self._table.executors)
+            or (call.at == now and last.left_us < WAKING_US and _may_follow(call))
+        ):
             return last
         return self.for_call(call.name, call.kind, call.body, now)
+
+    def room_behind(self, call: WaitingCall, waiting: int, now: float) -> int:
+        """Return how many calls like this one may follow it to its executor: its share of so many waiting
+        ones, if they fit."""
+        last = self._being_filled(call.name, call.kind, call.body, now)
+        if last is None or not _may_follow(call):
+            return 0
+        run_us = max(1, self._table.run_us.get(call.name, LONG_US))
+        share = max(waiting // len(self._table.executors), (WAKING_US - last.left_us) // run_us)
+        return min(share, -((last.left_us - ROOM_US) // run_us))
 
     def _being_filled(self, name: str, kind: str, message: bytes, now: float) -> Executor | None:
         """Return the executor that has got a call of the function in this turn, if it can take this one,

@@ -10,7 +10,8 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from ray_sched.core.arrivals import MAX_NAME, Arrivals
 from ray_sched.core.availability import LONG_US
@@ -43,9 +44,21 @@ Dispatched = tuple[str, Sends]
 """The id for the reply, and the messages to send; none if the call waits. A plain tuple, because making a
 named one takes as long as choosing an executor."""
 
+ALIKE: Final = attrgetter(
+    "name", "reply_to", "response_key", "once", "kind", "depth", "priority", "consistency"
+)
+"""What matters of a call here, besides its id and its arguments."""
+
 NO_EXECUTOR_S: Final = 60.0
 """Time that calls wait while no executor is known that could run them, and no further one is going to start:
 it may be restarting."""
+
+
+class Followers(NamedTuple):
+    calls: list[WaitingCall]
+    numbers: list[int]
+    """Of their runs."""
+    messages: list[bytes]
 
 
 class Dispatcher:
@@ -163,6 +176,18 @@ class Dispatcher:
         executor.client = client
         return self._send_call(name, id, key, message, executor, now, now)
 
+    def queue_alike(self, call: cb.FunctionCall, messages: Mapping[str, bytes], now: float) -> None:
+        """Let calls wait that are `ALIKE` to an accepted one; `messages` has them by their ids. They are sent
+        together if there is room. Raises QueueFullError."""
+        name, reply_to, depth, priority = call.name, call.reply_to, call.depth, call.priority
+        kind = call.kind or self.function_kinds.get(name.removesuffix(SEVERAL), CPU)
+        to, rest = of_one_shot(call, "")[3:], (False, reply_to, depth, priority, kind)
+        calls = [
+            tuple.__new__(WaitingCall, (number, False, name, id, body, now, 0.0, (id, "", id, *to), *rest))
+            for (id, body), number in zip(messages.items(), self._numbers, strict=False)
+        ]
+        self.waiting.add(self.waiting.lanes[kind].one_shot, *calls)
+
     def place_dag(
         self, call: cb.DagCall, now: float, unix_s: float, call_id: str = "", client: Client = b""
     ) -> Dispatched:
@@ -243,6 +268,24 @@ class Dispatcher:
         except RaySchedError as error:
             self.note_failed(call, error, now)
             return call, error
+
+    def follow(self, sent: WaitingCall, executor: Executor, now: float) -> Followers | None:
+        """Take waiting calls that go to the same executor as the one from `next_waiting`, if there are any."""
+        table, name = self._table, sent.name
+        if sent.is_dag or not executor.reports or not self.waiting.count or table.limits_calls:
+            return None
+        most = self._choice.room_behind(sent, self.waiting.count, now)
+        calls = self.waiting.take_behind(self.waiting.lanes[sent.kind].one_shot, sent, most)
+        if not calls:
+            return None
+        sizes = table.room[executor.kind].sizes
+        self.decisions.extend([(now, call.to[0], call.id, name, executor, sizes, call.at) for call in calls])
+        self._arrivals.on_function(name, len(calls))
+        numbers = [(executor.sent + runs) & COUNT_MASK for runs in range(1, len(calls) + 1)]
+        table.add_run(executor, table.run_us.get(name, LONG_US), now, len(calls))
+        return Followers(
+            calls, numbers, self.messages.one_shots(name, [call.body for call in calls], numbers)
+        )
 
     def _next_with_room(self) -> tuple[CallQueue, WaitingCall, Executor | None] | None:
         """Return the call whose turn it is with its queue, and the executor if there is no choice."""

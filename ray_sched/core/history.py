@@ -109,7 +109,7 @@ class Decisions:
 
     def __init__(self, limit: int) -> None:
         self._ring: deque[tuple[Any, ...]] = deque(maxlen=limit)
-        self.add = self._ring.append
+        self.add, self.extend = self._ring.append, self._ring.extend
 
     def last(self) -> Decision:
         return Decision.of(self._ring[-1])

@@ -7,13 +7,16 @@
 
 Each kind of executor has a lane, with a queue for one-shot calls and one for DAGs. If both can go on, the one
 with the deepest call is next, then the one with the oldest (`dispatch.py`).
+
+Calls are *alike* if they differ only in their ids and arguments. Many of these are added and taken at once.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 from ray_sched.core.destination import Plain
 from ray_sched.core.programs import first_id, is_program, program_of
@@ -47,6 +50,7 @@ class WaitingCall(NamedTuple):
 
 Turns = OrderedDict[Client, OrderedDict[str, deque[WaitingCall]]]
 """The calls by client, and by function or DAG. The first entry is next."""
+_NONE: Final[dict[Any, Any]] = {}
 
 
 class CallQueue:
@@ -67,13 +71,24 @@ class CallQueue:
                     for calls in functions.values():
                         yield from calls
 
-    def add(self, call: WaitingCall) -> None:
+    def add(self, calls: Sequence[WaitingCall]) -> None:
+        """Add calls that are alike."""
+        call = calls[0]
         try:
-            self._calls[call.depth][call.priority][call.client][call.name].append(call)
+            self._calls[call.depth][call.priority][call.client][call.name].extend(calls)
         except KeyError:
             self.deepest = max(self.deepest, call.depth)
             turns = self._calls.setdefault(call.depth, {}).setdefault(call.priority, OrderedDict())
-            turns.setdefault(call.client, OrderedDict())[call.name] = deque((call,))
+            turns.setdefault(call.client, OrderedDict())[call.name] = deque(calls)
+
+    def behind(self, call: WaitingCall) -> Sequence[WaitingCall]:
+        """Return the calls that are like one that was taken."""
+        return (
+            self._calls.get(call.depth, {})
+            .get(call.priority, _NONE)
+            .get(call.client, _NONE)
+            .get(call.name, ())
+        )
 
     def first(self) -> WaitingCall:
         """Return the call whose turn it is. Raises KeyError if the queue is empty."""
@@ -97,14 +112,15 @@ class CallQueue:
                     return call
         return None
 
-    def take(self, call: WaitingCall) -> None:
-        """Remove the call that `first` or `first_of` has returned."""
-        self._taken += 1
+    def take(self, call: WaitingCall, number: int = 1) -> None:
+        """Remove the call that `first` or `first_of` has returned, or so many from it on."""
+        self._taken += number
         priorities = self._calls[call.depth]
         turns = priorities[call.priority]
         functions = turns[call.client]
         calls = functions[call.name]
-        calls.popleft()
+        for _ in range(number):
+            calls.popleft()
         if calls:
             functions.move_to_end(call.name)
         else:
@@ -123,6 +139,10 @@ class CallQueue:
 def _first_in(turns: Turns) -> WaitingCall:
     functions = turns[next(iter(turns))]
     return functions[next(iter(functions))][0]
+
+
+def _size(calls: Sequence[WaitingCall]) -> int:
+    return sum([len(call.body) for call in calls])
 
 
 class Lane(NamedTuple):
@@ -163,27 +183,29 @@ class WaitingCalls:
     def queues(self) -> list[CallQueue]:
         return [queue for lane in self.lanes.values() for queue in lane]
 
-    def add(self, queue: CallQueue, call: WaitingCall) -> None:
-        """Add a new call. Raises QueueFullError, but never for a nested call, which blocks an executor."""
-        if not call.depth and (
-            self.count >= self._max_calls or self.bytes + len(call.body) > self._max_bytes
+    def add(self, queue: CallQueue, *calls: WaitingCall) -> None:
+        """Add new calls that are alike, all or none. Raises QueueFullError, but never for nested calls, which
+        block an executor."""
+        if not calls[0].depth and (
+            self.count + len(calls) > self._max_calls or self.bytes + _size(calls) > self._max_bytes
         ):
             raise QueueFullError(
                 f"the queue is full: {self.count} calls of {self.bytes} bytes wait for executors; try again "
                 "later, or raise scheduler.max_waiting_calls or scheduler.max_waiting_bytes"
             )
-        self.restore(queue, call)
-        self.unsaved.append(call)
+        self.restore(queue, *calls)
+        self.unsaved += calls
 
-    def restore(self, queue: CallQueue, call: WaitingCall) -> None:
-        """Add a call that was accepted before, also if the queue is full."""
-        queue.add(call)
-        self.count += 1
-        key = call.is_dag, call.name, call.kind
-        self.number[key] = self.number.get(key, 0) + 1
-        self.bytes += len(call.body)
-        if call.to[-1]:
-            self._by_id[first_id(call.to[0])] = call
+    def restore(self, queue: CallQueue, *calls: WaitingCall) -> None:
+        """Add calls that were accepted before, also if the queue is full."""
+        queue.add(calls)
+        self.count += len(calls)
+        key = calls[0].is_dag, calls[0].name, calls[0].kind
+        self.number[key] = self.number.get(key, 0) + len(calls)
+        self.bytes += _size(calls)
+        for call in calls:
+            if call.to[-1]:
+                self._by_id[first_id(call.to[0])] = call
 
     def take(self, queue: CallQueue, call: WaitingCall | None = None) -> WaitingCall | None:
         """Take a call out of a queue, by default the next one. Return None if that call was cancelled."""
@@ -194,6 +216,16 @@ class WaitingCalls:
             return None
         self._removed(call)
         return call
+
+    def take_behind(self, queue: CallQueue, taken: WaitingCall, most: int) -> list[WaitingCall]:
+        """Take calls that are like one that was taken; none if other calls wait for their turn."""
+        behind = queue.behind(taken)
+        if not behind or most <= 0 or len(behind) < self.count or self._cancelled:
+            return []
+        calls = [*islice(behind, most)]
+        queue.take(taken, len(calls))
+        self._removed(*calls)
+        return calls
 
     def has(self, id: str) -> bool:
         """Return whether a call waits whose caller waits for a reply."""
@@ -209,13 +241,14 @@ class WaitingCalls:
             self._cancelled.add(call.number)
         return calls
 
-    def _removed(self, call: WaitingCall) -> None:
-        self.count -= 1
-        key = call.is_dag, call.name, call.kind
-        if left := self.number.pop(key) - 1:
+    def _removed(self, *calls: WaitingCall) -> None:
+        self.count -= len(calls)
+        key = calls[0].is_dag, calls[0].name, calls[0].kind
+        if left := self.number.pop(key) - len(calls):
             self.number[key] = left
-        self.bytes -= len(call.body)
-        self._by_id.pop(first_id(call.to[0]), None)
+        self.bytes -= _size(calls)
+        for call in calls:
+            self._by_id.pop(first_id(call.to[0]), None)
 
     def oldest_at(self) -> float | None:
         """Return when the oldest call arrived. This reads all calls."""

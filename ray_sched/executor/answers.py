@@ -137,8 +137,7 @@ class Answers:
                 for to, value, entry in held:
                     self.result(to, value, Dependencies(), entry)
             else:
-                for _, _, entry in held:
-                    self._journal.remove(entry)
+                self._journal.remove(*[entry for _, _, entry in held])
         self._held.clear()
 
     def _deliver(

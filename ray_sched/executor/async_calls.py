@@ -20,7 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from ray_sched.client import nesting
@@ -162,7 +162,7 @@ class AsyncCalls:
         context = contextvars.copy_context()
         context.run(_state.set, (None, {}) if self._programs is None else self._programs.state)
         if (function := nesting.current()) is not None:
-            context.run(nesting.caller.set, function._replace(make_room=self._refuse_blocking))
+            context.run(nesting.caller.set, replace(function, make_room=self._refuse_blocking))
         return context
 
     def _refuse_blocking(self) -> AbstractContextManager[None]:

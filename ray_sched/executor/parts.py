@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -194,7 +193,7 @@ class Parts:
         if owns_process:
             self.why_previous_ended = memory_guard.register(self._guarded_path)
             self.prints.capture()
-        self._numbers = itertools.count(max(self.previous_calls, default=0) + 1)
+        self._next_entry = max(self.previous_calls, default=0) + 1
         self.reports = Reports(
             config, ip, tid, kind, time.monotonic(), self.load, keys, replaces_process=self.journal.was_there
         )
@@ -294,10 +293,15 @@ class Parts:
         self.journal.remove(event.entry)
         return False
 
-    def _begin(self, destination: Destination, can_be_sent_again: bool) -> int:
-        number = next(self._numbers)
-        self.journal.add(number, destination, will_begin=can_be_sent_again)
-        return number
+    def _begin(self, destinations: Sequence[Destination], can_be_sent_again: bool) -> Sequence[int]:
+        first = self._next_entry
+        self._next_entry += len(destinations)
+        if len(destinations) == 1:
+            self.journal.add(first, destinations[0], will_begin=can_be_sent_again)
+        else:
+            records = [(number, *to) for number, to in enumerate(destinations, first)]
+            self.journal.add_all(records, will_begin=can_be_sent_again)
+        return range(first, self._next_entry)
 
     def _resume(self, event: KeysExist | TriggerArrived) -> None:
         self.arrivals.add(event)

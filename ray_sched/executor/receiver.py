@@ -10,7 +10,7 @@ import socket as sockets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Container, Sized
+from collections.abc import Callable, Container, Sequence, Sized
 from typing import Final
 
 import zmq
@@ -63,8 +63,8 @@ class Receiver:
     also read it.
 
     Args:
-        begin: Adds a call to the journal, and returns its number. This happens before its event is emitted.
-            The second argument is whether the caller can send the call again if it does not start here.
+        begin: Adds calls to the journal, and returns their numbers. This happens before their events are
+            emitted. The second argument is whether callers can send them again if they do not start here.
         inbox: Gets the user messages, as bytes.
         emit: Gets all other events.
         max_message_bytes: The connection of a sender is closed if its message is larger.
@@ -79,7 +79,7 @@ class Receiver:
         ip: str,
         tid: int,
         layout: Layout,
-        begin: Callable[[Destination, bool], int],
+        begin: Callable[[Sequence[Destination], bool], Sequence[int]],
         inbox: deque[bytes],
         emit: Callable[[Event], None],
         *,
@@ -349,7 +349,7 @@ class Receiver:
         self._check(message, schedule.id, schedule.output_key, schedule.target_function, schedule.dag.name)
         answer_to = Destination.of_error(schedule)
         is_first = schedule.whole or BEGIN in schedule.triggers
-        entry = self._begin(answer_to, is_first and bool(answer_to.reply_to))
+        [entry] = self._begin([answer_to], is_first and bool(answer_to.reply_to))
         self._emit(ScheduleArrived(schedule, entry, answer_to))
 
     def _on_trigger(self, message: bytes) -> None:
@@ -361,15 +361,24 @@ class Receiver:
         call = parse(cb.FunctionCall, message)
         if call.name or not call.calls:
             self._take_call(call, message)
-        else:
-            for each in call.calls:
-                self._take_call(parse(cb.FunctionCall, each), each)
+            return
+        messages = call.calls[:]
+        calls = [*map(cb.FunctionCall.FromString, messages)]
+        if max(map(len, messages)) > self._max_name_bytes or not all(
+            [each.reply_to and not each.cancel for each in calls]
+        ):
+            for each, body in zip(calls, messages, strict=True):
+                self._take_call(each, body)
+            return
+        destinations = [*map(Destination.of_call, calls)]
+        for event in map(CallArrived, calls, self._begin(destinations, True), destinations):
+            self._emit(event)
 
     def _take_call(self, call: cb.FunctionCall, message: bytes) -> None:
         if len(message) > self._max_name_bytes:
             self._check(message, call.id, call.response_key, call.name)
         answer_to = Destination.of_call(call)
-        entry = 0 if call.cancel else self._begin(answer_to, bool(answer_to.reply_to))
+        entry = 0 if call.cancel else self._begin([answer_to], bool(answer_to.reply_to))[0]
         self._emit(CallArrived(call, entry, answer_to))
 
     def _on_pin(self, message: bytes) -> None:

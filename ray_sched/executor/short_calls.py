@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 import time
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from ray_sched.client import nesting
 from ray_sched.core.executing.events import CallRequest, DagRequest, Request
+from ray_sched.core.executing.load import REPORT_S
 from ray_sched.core.programs import program_of
 from ray_sched.core.references import may_refer
 from ray_sched.executor.answers import LONG_CALL_S
@@ -34,6 +36,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 SHORT_S: Final = 0.001
 NO_DEPENDENCIES: Final = Dependencies()
+_ALIKE: Final = attrgetter(
+    "name", "code", "depth", "prints", "as_json", "takes_batch", "traceparent", "time_limit_ms"
+)
 
 
 class ShortCalls:
@@ -47,20 +52,19 @@ class ShortCalls:
         self._is_on = parts.config.standalone  # a management node needs the runner's statistics
 
     def run_next(self) -> bool:
-        """Run the next call of the queue. Returns False, and does nothing, if it needs the runner."""
+        """Run the next calls of the queue. Returns False, and does nothing, if they need the runner."""
         parts = self._parts
         request = parts.queue.first
         if request is None or self._running.all or parts.async_calls.all or not self._is_on:
             return False
-        to, name, began = request.answer_to, request.function, time.monotonic()
         message: cb.FunctionCall | cb.DagSchedule
         if isinstance(request, CallRequest):
             message = request.call
-            given = message.arguments
-            values, keywords, is_short = given.values[:], given.keywords, self._is_short(name, message.code)
+            name, values = message.name, message.arguments.values[:]
+            is_short, run = self._is_short(name, message.code), self._run_calls
         else:
             message, codes = request.schedule, request.schedule.codes
-            values, keywords = request.arguments, ()  # type: ignore[assignment]
+            name, values, run = request.function, request.arguments, self._run_chain  # type: ignore[assignment]
             is_short = (
                 message.whole
                 and not request.missed_at
@@ -69,28 +73,16 @@ class ShortCalls:
                 and len(message.arguments) == bool(values)
                 and all([self._is_short(each, codes.get(each, 0)) for each in (name, *request.following)])
             )
-        if (
-            not is_short
-            or not to.reply_to
-            or to.key != to.call_id
-            or message.traceparent
-            or message.time_limit_ms
-        ):
+        if not is_short or message.traceparent or message.time_limit_ms or not self._take(request, values):
             return False
-        for value in values:
-            if value.shared or may_refer(value.body):
-                return False
-        if parts.arrivals.cancelled and parts.arrivals.cancelled.has(to.call_id, began):
-            return False
-        parts.queue.take_first()
-        parts.journal.begin(request.entry)
         parts.prints.set_level(message.prints)
-        function = RunningFunction(name, (request,), message.depth, began, math.inf)
+        function = RunningFunction(name, (request,), message.depth, time.monotonic(), math.inf)
         make_room = partial(self._running.waiting, function)
         self._running.all.append(function)
-        caller = nesting.Caller(function.depth, make_room, program_of(to.call_id), parts.library, request)
+        program = program_of(request.answer_to.call_id)
+        caller = nesting.Caller(function.depth, make_room, program, parts.library, request)
         try:
-            nesting.run(caller, partial(self._run, request, function, values, keywords, message.as_json))
+            nesting.run(caller, partial(run, caller, function, values, message.as_json))
         finally:
             self._running.end(function)
         if parts.inbox and not self._running.all:  # user messages are not for the next function
@@ -100,22 +92,87 @@ class ShortCalls:
     def _is_short(self, name: str, code: int) -> bool:
         return self._parts.functions.is_usual(name, code) and self._parts.load.usual_s(name) < SHORT_S
 
-    def _run(
-        self,
-        request: Request,
-        function: RunningFunction,
-        values: list[cb.Value],
-        keywords: Any,
-        as_json: bool,
+    def _take(self, request: Request, values: list[cb.Value]) -> bool:
+        """Take the first request off the queue, unless its arguments or its result need the runner."""
+        parts, to = self._parts, request.answer_to
+        if not to.reply_to or to.key != to.call_id:
+            return False
+        for value in values:
+            if value.shared or may_refer(value.body):
+                return False
+        if parts.arrivals.cancelled and parts.arrivals.cancelled.has(to.call_id, time.monotonic()):
+            return False
+        parts.queue.take_first()
+        parts.journal.begin(request.entry)
+        return True
+
+    def _run_calls(
+        self, caller: nesting.Caller, function: RunningFunction, values: list[cb.Value], as_json: bool
     ) -> None:
-        parts, name, arguments = self._parts, function.function, None
+        """Run a one-shot call, and the next ones while they are like it, until a report is due."""
+        parts, name, request = self._parts, function.function, caller.request
+        note, add_run, lock, clock = parts.history.note, parts.runner.runs.add, parts.lock, time.monotonic
+        loaded, library, spreads, alike = None, None, False, None
+        each_s, done, total_s, takes_batch = [], 0, 0.0, request.call.takes_batch
+        while True:
+            to, keywords, began = request.answer_to, request.call.arguments.keywords, function.began
+            names = to.call_id, name
+            note(began, names, "{} runs", name)
+            try:
+                if loaded is None:
+                    loaded, library = parts.functions.get(name), parts.functions.library_of(name)
+                    spreads = not is_plain(loaded)
+                lock.release()
+                try:
+                    arguments = [*map(from_value, values)]
+                    if spreads:
+                        arguments = spread(arguments, values)
+                    request.shown = in_short(arguments, keywords) if self._shows_arguments else ""
+                    result = call(loaded, library, arguments, keywords, as_json)
+                    if type(result) in UNFINISHED:
+                        result = parts.runner.continued(request, result)
+                finally:
+                    lock.acquire()
+            except BaseException as error:
+                result = Failed(error)
+            now = clock()
+            run_s = now - began
+            each_s.append(run_s)
+            total_s += run_s
+            value = None if run_s >= SHORT_S or parts.prints.open else dumps_small(result, as_json)
+            if value is None:
+                self._finish(request, began, run_s, result)
+            else:
+                if not (takes_batch and parts.answers.hold(to, value, request.entry)):
+                    parts.answers.result(to, value, NO_DEPENDENCIES, request.entry)
+                note(now, names, "{} is done", name)
+                add_run(to.call_id, name, "", time.time(), run_s, request.error, request.shown)
+                done += 1
+            following = parts.queue.first
+            # After a wait, or with user messages or threads that wait, the next call starts anew.
+            if type(following) is not CallRequest or total_s >= REPORT_S or function.waits or parts.inbox:
+                break
+            alike, values = alike or _ALIKE(request.call), following.call.arguments.values[:]
+            if (
+                _ALIKE(following.call) != alike
+                or not following.answer_to.call_id.startswith(caller.program)
+                or parts.async_calls.all
+                or not self._take(following, values)
+            ):
+                break
+            request = caller.request = following
+            function.requests, function.began = (request,), clock()
+        self._counts["calls"] += len(each_s)
+        if done:
+            parts.load.ended.append((name, done, 0))
+        parts.load.ran(name, total_s, now, each_s)
+
+    def _run_chain(
+        self, caller: nesting.Caller, function: RunningFunction, values: list[cb.Value], as_json: bool
+    ) -> None:
+        parts, name, request, arguments = self._parts, function.function, caller.request, None
         started, before = function.began, []
-        parts.history.note(
-            started,
-            (request.answer_to.call_id, name) if type(request) is CallRequest else request.names,
-            "{} runs",
-            name,
-        )
+        parts.history.note(started, request.names, "{} runs", name)
         while True:
             try:
                 loaded = parts.functions.get(name)
@@ -125,8 +182,8 @@ class ShortCalls:
                         arguments = [*map(from_value, values)]
                         if not is_plain(loaded):
                             arguments = spread(arguments, values)
-                        request.shown = in_short(arguments, keywords) if self._shows_arguments else ""
-                    result = call(loaded, library, arguments, keywords, as_json)
+                    request.shown = in_short(arguments, ()) if self._shows_arguments and not before else ""
+                    result = call(loaded, library, arguments, (), as_json)
                     if type(result) in UNFINISHED:
                         result = parts.runner.continued(request, result)
             except BaseException as error:
@@ -134,7 +191,6 @@ class ShortCalls:
             now = time.monotonic()
             if not request.following or type(result) is Failed:
                 break
-            assert isinstance(request, DagRequest)
             before.append((name, function.began, now, request.shown))
             arguments = [*arguments_for_next(result)]
             if CloudburstReference in map(type, arguments):  # the runner reads it for the next function
@@ -146,29 +202,28 @@ class ShortCalls:
             function.began = now
         run_s, to = now - function.began, request.answer_to
         value = None if now - started >= SHORT_S or parts.prints.open else dumps_small(result, as_json)
-        is_call = isinstance(request, CallRequest)
         if value is not None:
-            is_held = (
-                isinstance(request, CallRequest)
-                and request.call.takes_batch
-                and parts.answers.hold(to, value, request.entry)
-            )
-            if not is_held:
-                parts.answers.result(to, value, NO_DEPENDENCIES, request.entry)
+            parts.answers.result(to, value, NO_DEPENDENCIES, request.entry)
             parts.history.note(now, (to.call_id, name), "{} is done", name)
         if before:  # only now, because the caller waits
             self._note_chain(request, before)
-        if value is not None:
-            dag = "" if isinstance(request, CallRequest) else request.schedule.dag.name
+        if value is None:
+            self._finish(request, function.began, now - started, result)
+        else:
+            dag = request.schedule.dag.name
             parts.runner.runs.add(to.call_id, name, dag, time.time(), run_s, request.error, request.shown)
             parts.load.ended.append((name, 1, 0))
-        elif not parts.runner.goes_on(request, NO_DEPENDENCIES, result):
-            request.is_long = now - started >= LONG_CALL_S
-            parts.runner.finish(request, NO_DEPENDENCIES, function.began, result)
-        if now - started >= SHORT_S:
-            parts.answers.send_held()
-        self._counts["calls" if is_call else "dag_runs"] += 1 + len(before)
+        self._counts["dag_runs"] += 1 + len(before)
         parts.load.ran(name, run_s, now)
+
+    def _finish(self, request: Request, began: float, took_s: float, result: Any) -> None:
+        """Let the runner send an error or an unusual result. `took_s` is the time of the whole call."""
+        parts = self._parts
+        if not parts.runner.goes_on(request, NO_DEPENDENCIES, result):
+            request.is_long = took_s >= LONG_CALL_S
+            parts.runner.finish(request, NO_DEPENDENCIES, began, result)
+        if took_s >= SHORT_S:
+            parts.answers.send_held()
 
     def _note_chain(self, last: Request, runs: list[tuple[str, float, float, str]]) -> None:
         assert isinstance(last, DagRequest)

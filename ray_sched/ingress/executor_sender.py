@@ -100,9 +100,9 @@ class ExecutorSender:
     def allow_batches(self, address: Address, is_allowed: bool) -> None:
         (self._take_batches.add if is_allowed else self._take_batches.discard)(address)
 
-    def put(self, address: Address, kind: str, message: bytes) -> None:
-        """Send a message with the next `flush`. `kind` is the port's name in the layout."""
-        self._next[kind][address].append(message)
+    def put(self, address: Address, kind: str, *messages: bytes) -> None:
+        """Send messages with the next `flush`. `kind` is the port's name in the layout."""
+        self._next[kind][address] += messages
 
     def put_calls(self, sends: Iterable[tuple[Executor, str, bytes]]) -> None:
         """Do the same as `put` for the messages of a dispatcher."""

@@ -14,6 +14,7 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Sequence
+from itertools import groupby, repeat
 from typing import Any, Final, NamedTuple, Protocol
 
 from ray_sched.cluster.call_trace import ActorTrace
@@ -23,9 +24,9 @@ from ray_sched.core.arrivals import Arrivals
 from ray_sched.core.call_messages import CALL
 from ray_sched.core.dag_plans import Plan, plan_of
 from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
-from ray_sched.core.dispatch import Dispatched, Dispatcher
+from ray_sched.core.dispatch import ALIKE, Dispatched, Dispatcher, Followers
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.core.executor import Address
+from ray_sched.core.executor import Address, Executor
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
@@ -34,7 +35,13 @@ from ray_sched.core.programs import Program, Programs, detached, is_program, pro
 from ray_sched.core.scaling import Needed, needed_by_calls
 from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.waiting_calls import WaitingCall
-from ray_sched.errors import BadMessageError, CallCancelledError, NoResourcesError, RaySchedError
+from ray_sched.errors import (
+    BadMessageError,
+    CallCancelledError,
+    NoResourcesError,
+    QueueFullError,
+    RaySchedError,
+)
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.calls_once import CallsOnce
@@ -240,18 +247,43 @@ class CallHandler:
         if len(calls) > BATCH_CALLS:
             raise BadMessageError(f"{len(calls)} calls in one message: the limit is {BATCH_CALLS}")
         response, client = cb.GenericResponse(success=True), peer[1][0]
-        for call, body in [(parse(cb.FunctionCall, body), body) for body in calls]:
-            try:
-                self._take_call(call, body, client, now)
-            except RaySchedError as error:
-                reply = refusal(error)
-                count_refusal(self.counts, reply)
-                response.refused.add(response_id=call.id).MergeFromString(reply.body)
-                response.reasons.append(reply.reason[:MAX_REASON])
+        parsed = [(parse(cb.FunctionCall, body), body) for body in calls]
+        for _, group in groupby(parsed, lambda each: ALIKE(each[0])):
+            alike = [*group]
+            for position, (call, body) in enumerate(alike):
+                try:
+                    self._take_call(call, body, client, now)
+                    if not position and self._take_alike(call, alike[1:], now):
+                        break
+                except RaySchedError as error:
+                    reply = refusal(error)
+                    count_refusal(self.counts, reply)
+                    response.refused.add(response_id=call.id).MergeFromString(reply.body)
+                    response.reasons.append(reply.reason[:MAX_REASON])
+        self.send_waiting(now)
         if not response.refused:
             return self.replies.accept_later(peer, response.SerializeToString())
         self.replies.refuse_partly(peer, Reply(response.SerializeToString()))
         return None
+
+    def _take_alike(
+        self, accepted: cb.FunctionCall, others: Sequence[tuple[cb.FunctionCall, bytes]], now: float
+    ) -> bool:
+        """Accept calls at once that are like an accepted one. Return False if each needs its own checks."""
+        if not others or not accepted.reply_to or accepted.response_key or accepted.once:
+            return False
+        messages = {call.id: body for call, body in others}
+        longest = max(map(len, messages))
+        if len(messages) < len(others) or "" in messages or 4 * longest > self._max_name_bytes:
+            return False
+        try:
+            self._dispatcher.queue_alike(accepted, messages, now)
+        except QueueFullError:
+            return False
+        self.counts["calls"] += len(messages)
+        if not self._reported:
+            self._report_needed(now)
+        return True
 
     def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> str | bytes:
         """Return the id for the reply, or the reply if a call with the same key was there before."""
@@ -414,7 +446,6 @@ class CallHandler:
 
     def send_waiting(self, now: float) -> None:
         """Send waiting calls to the executors that have room."""
-        self.save_calls()
         done: list[int] = []
         while len(done) < MAX_SENT_AT_ONCE and (found := self._dispatcher.next_waiting(now)) is not None:
             call, outcome = found
@@ -423,11 +454,25 @@ class CallHandler:
                 self._fail(call.to, outcome)
             else:
                 self._send(outcome, now, call.to, call.continued)
+                executor = outcome[1][0][0]
+                if not self._debug and (followers := self._dispatcher.follow(call, executor, now)):
+                    self._send_followers(followers, executor, now)
+                    done += [each.number for each in followers.calls]
         if done:
+            if unsaved := self._dispatcher.waiting.unsaved:  # those that leave at once need no record
+                gone = set(done)
+                unsaved[:] = [call for call in unsaved if call.number not in gone]
             self.save_calls()
-            for number in done:
-                self._waiting_file.remove(number)
+            self._waiting_file.remove(*done)
             self.executors.flush(now)
+
+    def _send_followers(self, followers: Followers, executor: Executor, now: float) -> None:
+        calls, numbers, messages = followers
+        self.sent += len(calls)
+        places = (executor.address,)
+        self.executors.latest_calls += zip(repeat(executor), numbers, [call.to for call in calls])
+        self._unlogged += [(now, places, call.to, False) for call in calls]
+        self.out.put(executor.address, CALL, *messages)
 
     def save_calls(self) -> None:
         """Write the new calls to the files. This comes before their replies."""
@@ -437,8 +482,7 @@ class CallHandler:
         unsaved = self._dispatcher.waiting.unsaved
         if unsaved:
             try:
-                for call in unsaved:
-                    self._waiting_file.add(call.number, call)
+                self._waiting_file.add_all([(call.number, *call) for call in unsaved])
             except OSError as error:
                 self.counts.warn("calls that wait are lost if the scheduler ends now", error)
             unsaved.clear()

@@ -42,6 +42,11 @@ def stored_key(answer: bytes) -> str:
     return parse_text("key", answer[len(STORED) :]) if answer.startswith(STORED) else ""
 
 
+def is_result(answer: bytes) -> bool:
+    """Return whether `read` returns the answer as it is."""
+    return not answer.startswith(_PREFIXES)
+
+
 def read(answer: bytes) -> bytes | cb.Value | cb.Progress | AtKey:
     """A result stays serialized, unless it is in a file of shared memory. Raises BadMessageError."""
     if not answer.startswith(_PREFIXES):

@@ -58,11 +58,12 @@ class Fixture:
         self.events.append(event)
         self.on_arrival()
 
-    def note(self, destination: Destination, can_be_sent_again: bool) -> int:
+    def note(self, destinations: list[Destination], can_be_sent_again: bool) -> list[int]:
+        [destination] = destinations
         if self.faulty_key and destination.key == self.faulty_key:
             raise RuntimeError("a bug")
         self.noted.append(destination)
-        return len(self.noted)
+        return [len(self.noted)]
 
     def until(self, count: int, *, calls: bool = True) -> list[Event]:
         self.receive_until(lambda: len(self.events) >= count, calls=calls)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ray_sched.core.availability import LONG_US
@@ -87,10 +87,12 @@ class ExecutorLoad:
             if len(self._received) > INGRESSES:
                 self._received.pop(next(iter(self._received)), None)
 
-    def ran(self, function: str, seconds: float, now: float) -> None:
+    def ran(self, function: str, seconds: float, now: float, each_s: Sequence[float] = ()) -> None:
+        """If there were several runs, `each_s` has their times. The median counts: the process may have been
+        interrupted."""
         self._has_run = True
         self._unreported_s += seconds
-        run_us = seconds * 1e6
+        run_us = 1e6 * (sorted(each_s)[len(each_s) // 2] if each_s else seconds)
         if not 1.0 <= run_us <= LONG_US:
             run_us = max(1.0, min(run_us, LONG_US))
         usual = self._usual_us.get(function, run_us)
@@ -99,7 +101,7 @@ class ExecutorLoad:
             usual = min(usual, run_us)
         elif function not in self._usual_us:
             self._ran_once.add(function)
-        usual = self._usual_us[function] = usual * (run_us / usual) ** 0.2
+        usual = self._usual_us[function] = usual * (run_us / usual) ** (1 - 0.8 ** (len(each_s) or 1))
         reported = self._reported_us.get(function)
         if reported is None or not reported / CHANGE <= usual <= reported * CHANGE:
             self._unreported_us[function] = round(usual)
