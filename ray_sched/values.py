@@ -157,6 +157,7 @@ def _plain_of(obj: Any) -> Any:
     raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
 
 
+_AS_JSON: Final = cb.Value(type=cb.JSON).SerializeToString()
 _ENCODER: Final = json.JSONEncoder(default=_plain_of)
 
 
@@ -172,8 +173,10 @@ def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     kind = type(obj)
     if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
         return None
-    if as_json:  # Python refuses to write very long numbers
-        return None if kind is int and obj.bit_length() > 64 else to_json_value(obj).SerializeToString()
+    if as_json and kind is int:  # Python refuses to write very long numbers
+        return None if obj.bit_length() > 64 else delimited(1, b"%d" % obj) + _AS_JSON
+    if as_json:
+        return to_json_value(obj).SerializeToString()
     return dumps(obj) if kind is str else delimited(1, pickle.dumps(obj, PROTOCOL))
 
 

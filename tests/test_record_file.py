@@ -34,6 +34,18 @@ def after_a_kill(path: Path) -> dict[int, Destination]:
     return PendingRecords(copy, Destination).all()
 
 
+def test_records_that_are_added_together_end_one_by_one(path: Path) -> None:
+    file, expected = PendingRecords(path, Destination), {}
+    for first in range(0, 3000, 100):  # more than the file has room for
+        added = {number: to(f"{number:0500d}") for number in range(first, first + 100)}
+        file.add_all([(number, *record) for number, record in added.items()], will_begin=True)
+        file.remove(*range(first, first + 100, 2), 10**6)
+        expected |= {number: record for number, record in added.items() if number % 2}
+    file.begin(2901)
+    assert after_a_kill(path) == expected
+    assert file.not_begun() == expected.keys() - {2901}
+
+
 def test_only_open_calls_are_left_to_the_next_process(path: Path) -> None:
     file = PendingRecords(path, Destination)
     assert not file.was_there

@@ -155,7 +155,7 @@ class ShortCalls:
             alike, values = alike or _ALIKE(request.call), following.call.arguments.values[:]
             if (
                 _ALIKE(following.call) != alike
-                or not following.answer_to.call_id.startswith(caller.program)
+                or program_of(following.answer_to.call_id) != caller.program
                 or parts.async_calls.all
                 or not self._take(following, values)
             ):
@@ -182,7 +182,7 @@ class ShortCalls:
                         arguments = [*map(from_value, values)]
                         if not is_plain(loaded):
                             arguments = spread(arguments, values)
-                    request.shown = in_short(arguments, ()) if self._shows_arguments and not before else ""
+                    request.shown = in_short(arguments, ()) if self._shows_arguments else ""
                     result = call(loaded, library, arguments, (), as_json)
                     if type(result) in UNFINISHED:
                         result = parts.runner.continued(request, result)

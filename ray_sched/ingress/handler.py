@@ -270,7 +270,9 @@ class CallHandler:
         self, accepted: cb.FunctionCall, others: Sequence[tuple[cb.FunctionCall, bytes]], now: float
     ) -> bool:
         """Accept calls at once that are like an accepted one. Return False if each needs its own checks."""
-        if not others or not accepted.reply_to or accepted.response_key or accepted.once:
+        if not others or self.table.limits_calls:
+            return False
+        if not accepted.reply_to or accepted.response_key or accepted.once:
             return False
         messages = {call.id: body for call, body in others}
         longest = max(map(len, messages))

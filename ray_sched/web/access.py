@@ -12,6 +12,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from ray_sched.web.problems import ProblemError
 
+HEADERS: Final = "ray_sched.headers"
+"""Where the scope has a request's headers as a dictionary, which is much faster than Starlette's."""
 _HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; "
@@ -25,7 +27,7 @@ _HEADERS: Final = {
 }
 
 
-_ENCODED: Final = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
+_ENCODED: Final = {name.encode(): value.encode() for name, value in _HEADERS.items()}
 
 
 class Access:
@@ -42,18 +44,14 @@ class Access:
         self._cookie = f"ray_sched_{port}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers = {
+        headers = scope[HEADERS] = {
             name.decode("latin-1"): value.decode("latin-1") for name, value in reversed(scope["headers"])
         }
         sets_cookie = False
 
         async def send_safely(message: Message) -> None:
             if message["type"] == "http.response.start":
-                known = {name for name, _ in message["headers"]}
-                message["headers"] = [
-                    *message["headers"],
-                    *(pair for pair in _ENCODED if pair[0] not in known),
-                ]
+                message["headers"] = [*(_ENCODED | dict(message["headers"])).items()]
                 if sets_cookie:
                     cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
                     message["headers"].append((b"set-cookie", cookie.encode()))

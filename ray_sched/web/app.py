@@ -22,7 +22,7 @@ from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.web import prometheus_text
-from ray_sched.web.access import Access
+from ray_sched.web.access import HEADERS, Access
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import Call, HttpCalls, dag_call, function_call
 from ray_sched.web.live import Live
@@ -118,20 +118,20 @@ class _Pages:
     # --- for programs ---
 
     async def call_function(self, request: Request) -> Response:
-        body = await self._body(request)
-        return await self._call(
-            request, function_call(request.path_params["name"], body, request.headers.get("content-type", ""))
-        )
+        content_type = request.scope[HEADERS].get("content-type", "")
+        call = function_call(request.scope["path_params"]["name"], await self._body(request), content_type)
+        return await self._call(request, call)
 
     async def call_dag(self, request: Request) -> Response:
         return await self._call(request, dag_call(request.path_params["name"], await self._body(request)))
 
     async def _call(self, request: Request, call: Call) -> Response:
         waits, timeout_s = _options(request)
-        if traceparent := request.headers.get("traceparent"):
+        headers = request.scope[HEADERS]
+        if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.respond(call, timeout_s, request.headers.get("accept", ""))
+            return await self._calls.respond(call, timeout_s, headers.get("accept", ""))
         call_id = await self._calls.start(call)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
@@ -248,12 +248,14 @@ class _Pages:
 
     async def _body(self, request: Request) -> bytes:
         parts, size = [], 0
-        async for part in request.stream():
-            size += len(part)
+        while (message := await request.receive())["type"] == "http.request":
+            parts.append(message.get("body", b""))
+            size += len(parts[-1])
             if size > self._max_bytes:
                 raise ProblemError(413, f"the limit is {self._max_bytes} bytes (scheduler.max_message_bytes)")
-            parts.append(part)
-        return b"".join(parts)
+            if not message.get("more_body"):
+                return b"".join(parts)
+        raise ProblemError(400, "the connection was closed before the body was complete")
 
 
 def _options(request: Request) -> tuple[bool, float | None]:

@@ -124,7 +124,8 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_object)
 
 def _add(arguments: cb.Arguments, given: Any) -> None:
     for argument in given:
-        arguments.values.add(body=json.dumps(argument).encode(), type=cb.JSON, whole=True)
+        text = repr(argument) if type(argument) is int else json.dumps(argument)
+        arguments.values.add(body=text.encode(), type=cb.JSON, whole=True)
 
 
 def content_type_of(body: bytes) -> str:

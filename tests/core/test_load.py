@@ -33,6 +33,12 @@ def report(load: ExecutorLoad, now: float, runs: int = 0) -> dict[str, int]:
     return {each.function: each.microseconds for each in status.run_times}
 
 
+def test_an_interrupted_run_among_short_ones_does_not_make_the_function_long() -> None:
+    load, each_s = ExecutorLoad(), [0.00002] * 20 + [0.004]
+    load.ran("f", sum(each_s), 1.0, each_s)
+    assert report(load, 1.0) == {"f": 20}
+
+
 def test_a_report_is_due_at_once_after_long_or_changed_runs_and_later_after_short_ones() -> None:
     load = ExecutorLoad()
     load.ran("f", 0.0001, 1.0)
