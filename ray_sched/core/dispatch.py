@@ -270,7 +270,7 @@ class Dispatcher:
             return call, error
 
     def follow(self, sent: WaitingCall, executor: Executor, now: float) -> Followers | None:
-        """Take waiting calls that go to the same executor as the one from `next_waiting`, if there are any."""
+        """Take the waiting calls that follow one from `next_waiting` to its executor, if there are any."""
         table, name = self._table, sent.name
         if sent.is_dag or not executor.reports or not self.waiting.count or table.limits_calls:
             return None

@@ -36,7 +36,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 SHORT_S: Final = 0.001
 NO_DEPENDENCIES: Final = Dependencies()
-_ALIKE: Final = attrgetter(
+ALIKE: Final = attrgetter(
     "name", "code", "depth", "prints", "as_json", "takes_batch", "traceparent", "time_limit_ms"
 )
 
@@ -152,9 +152,9 @@ class ShortCalls:
             # After a wait, or with user messages or threads that wait, the next call starts anew.
             if type(following) is not CallRequest or total_s >= REPORT_S or function.waits or parts.inbox:
                 break
-            alike, values = alike or _ALIKE(request.call), following.call.arguments.values[:]
+            alike, values = alike or ALIKE(request.call), following.call.arguments.values[:]
             if (
-                _ALIKE(following.call) != alike
+                ALIKE(following.call) != alike
                 or program_of(following.answer_to.call_id) != caller.program
                 or parts.async_calls.all
                 or not self._take(following, values)

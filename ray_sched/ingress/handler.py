@@ -43,6 +43,7 @@ from ray_sched.errors import (
     RaySchedError,
 )
 from ray_sched.ingress import call_reports
+from ray_sched.ingress.call_checks import accepted_alike, check_call, check_dag_call
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.calls_once import CallsOnce
 from ray_sched.ingress.client_replies import ClientReplies
@@ -270,13 +271,8 @@ class CallHandler:
         self, accepted: cb.FunctionCall, others: Sequence[tuple[cb.FunctionCall, bytes]], now: float
     ) -> bool:
         """Accept calls at once that are like an accepted one. Return False if each needs its own checks."""
-        if not others or self.table.limits_calls:
-            return False
-        if not accepted.reply_to or accepted.response_key or accepted.once:
-            return False
-        messages = {call.id: body for call, body in others}
-        longest = max(map(len, messages))
-        if len(messages) < len(others) or "" in messages or 4 * longest > self._max_name_bytes:
+        messages = accepted_alike(accepted, others, self._max_name_bytes)
+        if not messages or self.table.limits_calls:
             return False
         try:
             self._dispatcher.queue_alike(accepted, messages, now)
@@ -289,10 +285,7 @@ class CallHandler:
 
     def _take_call(self, call: cb.FunctionCall, body: bytes, client: bytes, now: float) -> str | bytes:
         """Return the id for the reply, or the reply if a call with the same key was there before."""
-        if len(body) > self._max_name_bytes:  # else no name in it can be too long
-            check_names(self._max_name_bytes, call.name, call.response_key, call.id)
-        if reply_to := call.reply_to:
-            check_response_address(reply_to)
+        check_call(call, len(body), self._max_name_bytes)
         if call.once:
             if (reply := self._once.begin(call, now)) is not None:
                 return reply
@@ -313,7 +306,7 @@ class CallHandler:
             check_response_address(address)
         continued = call.HasField("continuation")
         if continued or len(body) > self._max_name_bytes:
-            self._check_dag_call(call)
+            check_dag_call(call, self._max_name_bytes)
         if not self.knows_dags or not self.knows_executors:
             self._defer(ports.DAG_CALL, body, peer, now)
             return None
@@ -358,25 +351,12 @@ class CallHandler:
         try:
             if len(body) > self._max_name_bytes:
                 check_names(self._max_name_bytes, continuation.name, continuation.id)
-                self._check_dag_call(continuation.call)
+                check_dag_call(continuation.call, self._max_name_bytes)
             dispatched = self._dispatcher.continue_dag(continuation, now, time.time())
         except RaySchedError as error:
             self._fail(to, error)
             raise
         self._send(dispatched, now, to, bool(continuation.call.continuation.name))
-
-    def _check_dag_call(self, call: cb.DagCall) -> None:
-        """Check all names and addresses, also those of the continuations, whose ports have no replies.
-
-        Raises BadMessageError.
-        """
-        check_names(self._max_name_bytes, call.name, call.id, call.output_key, call.client_id)
-        while call.HasField("continuation"):
-            check_names(self._max_name_bytes, call.continuation.name, call.continuation.id)
-            call = call.continuation.call
-            check_names(self._max_name_bytes, call.name, call.id, call.output_key, call.client_id)
-            if address := call.reply_to or call.response_address:
-                check_response_address(address)
 
     def _cancel(self, cancel: cb.FunctionCall, now: float) -> bytes:
         """Cancel the call with that id, or all calls of the program with that id. The reply says whether one
