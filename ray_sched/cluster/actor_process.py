@@ -71,6 +71,8 @@ def take_own_share() -> None:
     """Start a session. Outside of containers, Linux divides the cores among sessions first (sched(7),
     autogroups). In the session of its node, this process would wait whenever the others have used up their
     common share."""
+    if os.getpriority(os.PRIO_PROCESS, 0) > 0:  # it is meant to yield to the others
+        return
     with contextlib.suppress(OSError):
         os.setpgid(0, os.getpgid(os.getppid()))  # the leader of a process group cannot start a session
         os.setsid()
