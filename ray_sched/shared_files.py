@@ -360,8 +360,8 @@ def hash_of(name: str) -> str:
 
 def digest(content: bytes | memoryview) -> str:
     """Return the hash of a large content. With SHA-256, that takes longer than to send it."""
-    hashed = blake3(content)  # with one thread: a pool would not survive a fork
-    return hashed.hexdigest(16)
+    # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
+    return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
 
 
 @contextlib.contextmanager
