@@ -367,6 +367,7 @@ class CallHandler:
             if known is not None and known.is_ours:
                 self.out.put(known.address, CALL, cancel.SerializeToString())
             return cb.GenericResponse().SerializeToString()
+        self.save_calls()  # else a new call would get its record after its end
         waiting = self._dispatcher.waiting.cancel(cancel.id)
         for call in waiting:
             self._once.cancelled(call.to[0])

@@ -210,3 +210,12 @@ def test_only_the_calls_of_a_loop_are_refused_that_find_no_room_in_the_queue(tmp
     [reply] = map(cb.GenericResponse.FromString, loop.replies)
     refused = [each.response_id for each in reply.refused]
     assert refused and loop.all_sent() + refused == IDS
+
+
+def test_a_call_that_is_cancelled_in_the_turn_in_which_it_came_stays_cancelled(tmp_path: Path) -> None:
+    loop = Loop(tmp_path)
+    loop.call(*IDS[:11])
+    late = cb.FunctionCall(name="f", id="late", reply_to=CLIENT)
+    loop.core.on_call(late.SerializeToString(), (None, [b"", b""], False), loop.now)
+    loop.send(cb.FunctionCall(id="late", cancel=cb.WAITING))
+    assert Loop(tmp_path).all_sent() == ["a-10"]
