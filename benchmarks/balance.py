@@ -26,6 +26,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
+from benchmarks.scheduler import Scheduler
+
 HOST: Final = "127.0.6.14"
 EXECUTORS: Final = 8
 MEAN_S: Final = 0.05
@@ -90,13 +92,8 @@ def measure(begin: Begin, kind: str, calls: list[Arrival]) -> tuple[list[float],
 def ours() -> Iterator[Begin]:
     import ray_sched
 
-    command = [sys.executable, "-m", "ray_sched.cli.main"]
-    subprocess.run(
-        [*command, "up", "--detach", "--host", HOST, "--executors", str(EXECUTORS)],
-        check=True,
-        stdout=sys.stderr,
-    )
-    try:
+    with Scheduler(HOST, EXECUTORS) as group:
+        group.await_executors(EXECUTORS)  # `up` waits for the first one only
         with ray_sched.connect(HOST) as client:
             nap = client.register(lambda _, given: sleep(given), "nap")
             for name in ("first", "second", "third"):
@@ -114,8 +111,6 @@ def ours() -> Iterator[Begin]:
                 return client.call_dag("chain", {"first": [takes / 3]}, direct_response=True).get
 
             yield begin
-    finally:
-        subprocess.run([*command, "down", "--host", HOST], check=True, stdout=sys.stderr, timeout=120)
 
 
 @contextmanager

@@ -5,6 +5,8 @@ function last if it should be idle by now, then an idle one that has the functio
 one that the policy picks (`policies/`). A chain runs on one executor. In other DAGs, the first function needs
 room, and the others go to the executors with the least work.
 
+Short calls of one function follow each other to an executor while it has room, so that they share a message.
+
 Original executors get one-shot calls one at a time. For their DAGs see `original_executors.py`.
 """
 
