@@ -125,7 +125,7 @@ def test_programs_that_take_much_do_not_harm_others(group: Foreground) -> None:
             alone_s = slow_s(client) if IS_LONG else float("inf")
             with neighbours():
                 beside_s = slow_s(client)
-        log.info("the slowest hundredth takes %.3f s, and %.3f s beside them", alone_s, beside_s)
+        log.info("the slowest hundredth takes %.4f s, and %.4f s beside them", alone_s, beside_s)
         check(client, history)
     assert [(call.what, call.future.exception()) for call in history.calls if call.outcome == "error"] == []
     assert others(group) == before
