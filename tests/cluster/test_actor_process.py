@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import resource
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -51,3 +53,17 @@ def test_a_reached_limit_of_open_files_is_logged(hard_limit: int, caplog: pytest
     for file in opened:
         os.close(file)
     assert "limit of 256 open files" in caplog.text
+
+
+@pytest.mark.parametrize("nice", [0, 15])
+def test_an_actor_starts_a_session_unless_it_has_a_positive_niceness(nice: int) -> None:
+    code = f"""
+import os
+from ray_sched.cluster.actor_process import take_own_share
+os.setpgid(0, 0)  # as Ray's workers do
+is_nice = os.nice({nice}) > 0
+take_own_share()
+assert (os.getsid(0) == os.getpid()) != is_nice
+assert os.getpgid(0) == os.getpid(), "Ray ends this group with the actor"
+"""
+    assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0
