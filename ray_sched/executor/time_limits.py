@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from ray_sched.core.executing.events import Request
 from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor import saved_runs
 from ray_sched.executor.answers import LONG_CALL_S
@@ -42,13 +43,12 @@ class TimeLimits:
         """Stop what was cancelled, and what has run for too long."""
         running, cancelled = self._run_thread.running, self._parts.arrivals.cancelled
         for function in running.all.copy():
-            if cancelled and any(
-                cancelled.has(request.answer_to.call_id, function.began) for request in function.requests
-            ):
-                self._stop(function, f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
+            requests = function.requests  # the next short call may take their place
+            if cancelled and any(cancelled.has(each.answer_to.call_id, function.began) for each in requests):
+                self._stop(function, requests, f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
             elif now >= function.ends_at:
                 limit_s = max(request.time_limit_s for request in function.requests)
-                self._stop(function, _too_long(limit_s), cb.RemoteError.TIME_LIMIT)
+                self._stop(function, requests, _too_long(limit_s), cb.RemoteError.TIME_LIMIT)
         if self._parts.async_calls.all:
             self._check_async(now)
 
@@ -71,11 +71,17 @@ class TimeLimits:
                 call.stopped_at = math.inf
                 self._exit(call.request.function)
 
-    def _stop(self, function: RunningFunction, reason: str, cause: cb.RemoteError.Cause) -> None:
+    def _stop(
+        self,
+        function: RunningFunction,
+        requests: tuple[Request, ...],
+        reason: str,
+        cause: cb.RemoteError.Cause,
+    ) -> None:
         parts, function.ends_at = self._parts, math.inf
         error, run_s = failure(reason, cause=cause), time.monotonic() - function.began
         with parts.lock:
-            if function not in self._run_thread.running.all:
+            if function not in self._run_thread.running.all or function.requests is not requests:
                 return
             # The journal entries stay open: if an answer gets lost, the next process sends it again.
             for request in function.requests:
