@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import itertools
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import psutil
+import zmq
 from google.protobuf.message import Message
 
 from ray_sched.cluster import names
@@ -19,9 +21,11 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports, shared_pb2
+from ray_sched.wire.relay_protocol import HELLO, WELCOME, Session
+from ray_sched.wire.relay_protocol import Message as Relayed
 from tests.control.in_process import group
 from tests.security.bait import Bait, lattices, payloads, with_bait
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient, Mailbox, Pusher
 
 HOST, MGMT, NOWHERE, LAST = "127.0.18.4", "127.0.18.9", "127.0.18.44", "127.0.18.45"
@@ -43,6 +47,24 @@ MESSAGES: dict[int, Message] = {
 }
 ANSWERS = (anna.KeyResponse(type=anna.GET), anna.KeyAddressResponse())
 """What the Scheduler and the Policy get at ports of their own."""
+
+
+def send_to_relay(hostile: list[bytes]) -> None:
+    """Send each as a whole message, as a destination, and as a call. The relay refuses PUSH sockets."""
+    session = Session()
+    hello = partial(session.once, HELLO, b"hostile", b"0", b"")
+    with zmq.Context() as context, context.socket(zmq.DEALER) as relay:
+        relay.linger, relay.rcvtimeo = 0, int(WAIT_S * 1000)
+        relay.connect(ports.tcp(HOST, ports.RELAY))
+        relay.send(hello())
+        for body in hostile:
+            relay.send(body)
+            relay.send(session.next([body, body]))
+            relay.send(session.next([b"%d" % ports.FUNCTION_CALL, b"", body]))
+        relay.send(hello())
+        for _ in range(2):  # the second welcome comes when it has read them all
+            while Relayed.parse(relay.recv()).parts[:1] != [WELCOME]:
+                pass
 
 
 def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path: Path) -> None:
@@ -75,7 +97,7 @@ def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path
             if each.status == psutil.CONN_LISTEN and each.laddr.ip == HOST
         }
         bodies = {port: with_bait(message, bait) for port, message in MESSAGES.items()}
-        for port in listening - MESSAGES.keys():
+        for port in listening - MESSAGES.keys() - {ports.RELAY}:
             bodies[port] = [body for message in ANSWERS for body in with_bait(message, bait)]
         assert len(bodies) >= len(MESSAGES) + 4
         for port, hostile in bodies.items():
@@ -84,6 +106,7 @@ def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path
                     client.request(port, body)
                 else:
                     pusher.push(ports.tcp(HOST, port), body)
+        send_to_relay([*bodies[ports.FUNCTION_CALL], *payloads(bait)])
         # Keys that the control plane reads.
         keys = ("hostile_key", f"ANNA_METADATA|cache_ip|{NOWHERE}", "funcs/index-allfuncs", "funcs/hostile_h")
         for kind, payload in (found for raw in payloads(bait) for found in lattices(raw).values()):
