@@ -28,7 +28,7 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -43,6 +43,7 @@ from ray_sched.wire.datagrams import shared_folder
 
 LARGE_BYTES: Final = 1 << 16
 """Smaller buffers stay in the pickle, and smaller objects in the message."""
+SAMPLE_BYTES: Final = 64
 ALIGNMENT: Final = 64
 SPARE: Final = ".spare"
 OFFER: Final = ".offer"
@@ -64,6 +65,8 @@ _own_mark = ("", -1)
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _writable: OrderedDict[int, mmap.mmap] = OrderedDict()
 """Mappings for writing, by inode."""
+sources: dict[str, weakref.ref[Any]] = {}
+"""For this process's files with an array: what owns the array's memory."""
 
 
 @lru_cache(maxsize=1)
@@ -161,7 +164,7 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
     if not buffers and len(body) < LARGE_BYTES:
         return False
     try:
-        with new_file(path, may_reuse=may_reuse) as (file, _):
+        with new_file(path, reuses=None if may_reuse else ()) as (file, _):
             write_parts(file, [memoryview(body), *buffers], note)
     except OSError:
         return False
@@ -169,13 +172,16 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
 
 
 @contextlib.contextmanager
-def new_file(path: str = "", *, may_reuse: bool = True) -> Iterator[tuple[int, str]]:
-    """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`."""
+def new_file(path: str = "", *, reuses: Iterable[str] | None = None) -> Iterator[tuple[int, str]]:
+    """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`.
+
+    It takes the place of the first file in `reuses` that nobody reads; by default of a spare file.
+    """
     name = _new_name()
     path = path or _path(name)
     draft = f"{os.path.dirname(path)}/.{name}"
     try:
-        file = _take_spare(draft) if may_reuse else 0
+        file = _take_any([each.path for each in _spare_files()] if reuses is None else reuses, draft)
         file = file or os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
         try:
             yield file, name
@@ -232,11 +238,11 @@ def _writable_memory(file: int, size: int) -> mmap.mmap | None:
     return memory
 
 
-def _take_spare(path: str) -> int:
-    """Move a spare file that nobody reads to this path, and open it; returns 0 if there is none."""
-    for spare in _spare_files():
+def _take_any(spares: Iterable[str], path: str) -> int:
+    """Move one of these files that nobody reads to this path, and open it; returns 0 if there is none."""
+    for spare in spares:
         with contextlib.suppress(OSError):
-            return _take(spare.path, path)
+            return _take(spare, path)
     return 0
 
 
@@ -334,7 +340,7 @@ def offer(key: str, content: bytes) -> None:
     """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
     with (
         contextlib.suppress(OSError),
-        new_file(_path(f"{_new_name()}-{key}{OFFER}"), may_reuse=False) as (file, _),
+        new_file(_path(f"{_new_name()}-{key}{OFFER}"), reuses=()) as (file, _),
     ):
         write_parts(file, [memoryview(content)])
 
@@ -356,6 +362,13 @@ def is_own(name: str) -> bool:
 def hash_of(name: str) -> str:
     """Return the hash of a file's object. Raises FileNotFoundError."""
     return digest("".join(map(digest, Content(_path(name)).parts)).encode())
+
+
+def sample_of(name: str) -> str:
+    """Return the hash of some bytes of a file's object. That is fast, and tells most objects apart. Raises
+    FileNotFoundError."""
+    parts = Content(_path(name)).parts
+    return digest(b"".join(part[:: len(part) // SAMPLE_BYTES | 1].tobytes() for part in parts))
 
 
 def digest(content: bytes | memoryview) -> str:
@@ -383,9 +396,13 @@ def claim(name: str) -> str:
 class OwnFile:
     """Removes a file when this object is garbage-collected."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, written: Any = None) -> None:
+        """`written` is the object in the file."""
         weakref.finalize(self, remove, name)
         self.size = size(name)
+        if type(written).__module__ == "numpy":
+            with contextlib.suppress(TypeError):  # for example, the array is a view of bytes
+                sources[name] = weakref.ref(written if written.base is None else written.base)
 
 
 def size(name: str) -> int:
@@ -395,6 +412,7 @@ def size(name: str) -> int:
 
 def remove(name: str) -> None:
     """Remove a file; for a while it is a spare file. Objects that were read from it stay valid."""
+    sources.pop(name, None)
     with contextlib.suppress(FileNotFoundError):
         path = _path(name)
         os.rename(path, f"{path}{SPARE}")

@@ -30,9 +30,10 @@ def test_only_who_has_the_token_gets_and_puts_files():
     with contextlib.closing(file_transfers.FileServer("127.0.0.1")) as server:
         copy = file_transfers.put(server.origin, name)
         assert shared_files.read(copy) == content
-        assert file_transfers.hash_of(server.origin, copy) == shared_files.hash_of(name)
+        with file_transfers.hashes_of(server.origin, copy) as hashes:
+            assert hashes.whole() == shared_files.hash_of(name)
         for origin, wanted in ((server.origin + "0", name), (server.origin, f"{name}/../{name}")):
-            with pytest.raises(ConnectionError):
-                file_transfers.hash_of(origin, wanted)
+            with pytest.raises(ConnectionError), file_transfers.hashes_of(origin, wanted):
+                pass
     for each in (name, copy):
         shared_files.remove(each)

@@ -62,7 +62,7 @@ def add_arguments(
                 f"{what}: argument {number} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
         if shares and value.shared:
-            needs.files.append(OwnFile(value.shared))
+            needs.files.append(OwnFile(value.shared, obj))
         arguments.values.append(value)
 
 

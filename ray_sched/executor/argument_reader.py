@@ -106,9 +106,8 @@ class ArgumentReader:
                 raise
         try:
             place = request.origin, value.shared
-            content = self._cache.constant(
-                file_transfers.hash_of(*place), partial(file_transfers.get, *place)
-            )
+            with file_transfers.hashes_of(*place) as (sample, unused, whole):
+                content = self._cache.constant(sample, partial(file_transfers.get, *place), whole, unused)
         except (OSError, ValueError) as error:
             raise NotSharedError from error
         return content.load()

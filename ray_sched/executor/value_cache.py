@@ -146,17 +146,35 @@ class ValueCache:
         if path and self._has_folder() and shared_files.write_to(path, obj, lattice.timestamp):
             self._make_room()
 
-    def constant(self, name: str, write: Callable[[int], None]) -> shared_files.Content:
+    def constant(
+        self,
+        name: str,
+        write: Callable[[int], None],
+        ending: Callable[[], str] = str,
+        unused: Sequence[str] = (),
+    ) -> shared_files.Content:
         """Return a file whose name has the hash of its content. If it is missing, one executor of this
-        machine calls `write` with a descriptor. Raises OSError if there is no room."""
-        path = self._path(CONSTANTS + name)
-        if not path or not self._has_folder():
+        machine calls `write` with a descriptor. Raises OSError if there is no room.
+
+        `ending` waits for the rest of the name. If no name begins like this, the file is written meanwhile.
+        It may take the place of one whose name begins with one of `unused`: used memory is written faster.
+        """
+        beginning = self._path(CONSTANTS + name)
+        if not beginning or not self._has_folder():
             raise FileNotFoundError(name)
         with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
+            paths = [file.path for file in os.scandir(self._folder)]
+            may_exist = any(each.startswith(beginning) for each in paths)
+            path = beginning + quote(ending(), safe="") if may_exist else beginning
             if not os.path.exists(path) and not shared_files.take_offer(name.removeprefix(FUNCTIONS), path):
-                with shared_files.new_file(path, may_reuse=False) as (file, _):
+                spare = tuple(filter(None, [self._path(CONSTANTS + each) for each in unused]))
+                reuses = [each for each in paths if each.startswith(spare)]
+                with shared_files.new_file(path, reuses=reuses) as (file, _):
                     write(file)
+            if not may_exist:
+                path = beginning + quote(ending(), safe="")
+                os.rename(beginning, path)
             os.utime(path)
             content = shared_files.Content(path)
         self._make_room()

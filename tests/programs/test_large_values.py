@@ -32,6 +32,40 @@ for x in range(6):  # some run when the program ends, and some wait
     client.submit(note, array + x, sys.argv[2], x)
 """
 
+SERIES = """
+import glob, sys
+import numpy as np
+import ray_sched
+from ray_sched import file_transfers
+
+sent, send = [], file_transfers._send
+file_transfers._send = lambda *args: sent.append(args) or send(*args)
+client, random = ray_sched.connect(sys.argv[1]), np.random.default_rng().random
+total = client.function(lambda values: values.sum())
+files = client.function(lambda: {*glob.glob("/dev/shm/*/cache-*-" + host + "/*constants*")})
+host, kept = sys.argv[1], random(200_000)
+before = files().result()
+for value in (1, 2, 1, 2):  # their samples are the same
+    kept[1] = value
+    assert total(kept).result() == kept.sum()
+print(len(sent))
+for size in (300_000, 100_000, 400_000, 200_000, 100_000, 300_000):
+    new = random(size)
+    assert total(new).result() == new.sum() and total(kept[:-2]).result() == kept[:-2].sum()
+print(len(sent), len(files().result() - before))
+"""
+
+
+@pytest.mark.cluster
+def test_arrays_that_a_program_no_longer_has_give_their_memory_to_new_ones(group, tmp_path):
+    if subprocess.run(["env", *ELSEWHERE, "true"], check=False).returncode:
+        pytest.skip("this user cannot create mount namespaces")
+    command = [*ELSEWHERE, sys.executable, "-c", SERIES, group]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    transfers, files = done.stdout.split()[:2], done.stdout.split()[2:]
+    assert transfers == ["2", "9"], done.stderr
+    assert 0 < int(files[0]) < 9  # 4, unless executors still had arrays when the next ones came
+
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(("place", "transfers"), [([], 0), (ELSEWHERE, 1)], ids=["here", "elsewhere"])
