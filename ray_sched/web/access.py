@@ -27,7 +27,7 @@ _HEADERS: Final = {
 }
 
 
-_ENCODED: Final = {name.encode(): value.encode() for name, value in _HEADERS.items()}
+SAFE_HEADERS: Final = {name.encode(): value.encode() for name, value in _HEADERS.items()}
 
 
 class Access:
@@ -51,7 +51,7 @@ class Access:
 
         async def send_safely(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*(_ENCODED | dict(message["headers"])).items()]
+                message["headers"] = [*(SAFE_HEADERS | dict(message["headers"])).items()]
                 if sets_cookie:
                     cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
                     message["headers"].append((b"set-cookie", cookie.encode()))
@@ -59,12 +59,21 @@ class Access:
 
         try:
             self._check_origin(headers)
-            sets_cookie = self._check_token(scope, headers)
+            sets_cookie = self._check_token(scope["query_string"], headers)
         except ProblemError as problem:
             extra = {"WWW-Authenticate": "Bearer"} if problem.status == 401 else None
             await problem.response(extra)(scope, receive, send_safely)
             return
         await self._app(scope, receive, send_safely)
+
+    def admits(self, headers: dict[str, str]) -> bool:
+        """Return whether a request without a query is allowed."""
+        try:
+            self._check_origin(headers)
+            self._check_token(b"", headers)
+        except ProblemError:
+            return False
+        return True
 
     def _check_origin(self, headers: dict[str, str]) -> None:
         """Refuse requests that another site's page makes, also one whose name now has our address."""
@@ -86,12 +95,11 @@ class Access:
                 "let it send X-Forwarded-Host",
             )
 
-    def _check_token(self, scope: Scope, headers: dict[str, str]) -> bool:
+    def _check_token(self, query: bytes, headers: dict[str, str]) -> bool:
         """Return whether the token came in the URL. Raises ProblemError if there is no right one."""
         scheme, _, given = headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and self._is_token(given.strip()):
             return False
-        query = scope["query_string"]
         if b"token=" in query and any(
             map(self._is_token, parse_qs(query.decode("latin-1")).get("token", []))
         ):

@@ -7,7 +7,7 @@ import errno
 import os
 import socket
 import threading
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import uvicorn
 
@@ -18,6 +18,7 @@ from ray_sched.errors import ConfigError, PortTakenError
 from ray_sched.web.app import create_app
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import HttpCalls
+from ray_sched.web.short_requests import ShortRequests
 
 MOST_PAGES: Final = 100
 """How many ports are tried, if `web.port` is the default one."""
@@ -39,6 +40,7 @@ class WebActor:
         self._server = uvicorn.Server(
             uvicorn.Config(
                 app,
+                http=cast(Any, ShortRequests(app, self._calls, config.scheduler.max_message_bytes)),
                 log_config=None,
                 access_log=False,
                 server_header=False,

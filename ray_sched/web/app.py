@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 
 from ray_sched.client import spans
 from ray_sched.cluster import names
@@ -29,6 +29,7 @@ from ray_sched.web.live import Live
 from ray_sched.web.openapi import Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
 from ray_sched.web.recent_calls import RecentCalls
+from ray_sched.web.short_requests import BEGUN
 
 _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
@@ -42,7 +43,7 @@ _LAST: Final = "last"
 T = TypeVar("T")
 
 
-def create_app(config: Config, view: GroupView, calls: HttpCalls) -> ASGIApp:
+def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
     """Return the whole application, with its access control."""
     pages = _Pages(config, view, calls)
     routes = [
@@ -118,8 +119,11 @@ class _Pages:
     # --- for programs ---
 
     async def call_function(self, request: Request) -> Response:
-        content_type = request.scope[HEADERS].get("content-type", "")
-        call = function_call(request.scope["path_params"]["name"], await self._body(request), content_type)
+        headers = request.scope[HEADERS]
+        if begun := request.scope.get("state", {}).get(BEGUN):
+            return await self._calls.respond(begun.pop(), None, headers.get("accept", ""))
+        body = await self._body(request)
+        call = function_call(request.scope["path_params"]["name"], body, headers.get("content-type", ""))
         return await self._call(request, call)
 
     async def call_dag(self, request: Request) -> Response:
@@ -131,7 +135,7 @@ class _Pages:
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.respond(call, timeout_s, headers.get("accept", ""))
+            return await self._calls.respond(self._calls.begin(call), timeout_s, headers.get("accept", ""))
         call_id = await self._calls.start(call)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 

@@ -138,9 +138,23 @@ def content_type_of(body: bytes) -> str:
 def response_of(value: cb.Value, what: str) -> Response:
     """Return the answer that has a result. Raises ProblemError for an error value."""
     _check(value, what)
-    if value.type == cb.BYTES:
-        return Response(value.body, media_type=content_type_of(value.body))
-    return Response(value.body, media_type="application/json")
+    return Response(value.body, media_type=_media_type_of(value))
+
+
+def small_result(items: Items, max_bytes: int) -> tuple[bytes, str] | None:
+    """Return the body and its media type if a call has ended with a small result; else None."""
+    try:
+        raw = b"" if items.executor else items.future.raw(0)
+        value = parse(cb.Value, raw) if 0 < len(raw) <= max_bytes else None
+    except RaySchedError:
+        return None
+    if value is None or value.type not in (cb.JSON, cb.BYTES) or value.HasField("items"):
+        return None  # errors are pickles
+    return value.body, _media_type_of(value)
+
+
+def _media_type_of(value: cb.Value) -> str:
+    return content_type_of(value.body) if value.type == cb.BYTES else "application/json"
 
 
 def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
@@ -204,13 +218,18 @@ class HttpCalls:
         """As `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
 
-    async def respond(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
-        """Call, and return the answer with the result, or with the items of a generator.
+    def begin(self, call: Call) -> Items:
+        """Send a call for `respond`. Raises ProblemError."""
+        items = self._calls.new_items()
+        self._send(call, items=items)
+        return items
+
+    async def respond(self, items: Items, timeout_s: float | None, accept: str = "") -> Response:
+        """Return the answer with a call's result, or with the items of a generator.
 
         A call that has not started after `timeout_s` seconds is cancelled. Raises ProblemError.
         """
-        items = self._calls.new_items()
-        future = self._send(call, items=items)
+        future = items.future
         try:
             first = await (
                 items.take_async() if timeout_s is None else asyncio.wait_for(items.take_async(), timeout_s)
