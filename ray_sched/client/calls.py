@@ -452,16 +452,16 @@ class Calls:
 
     def _on_result(self, id: str, value: bytes) -> None:
         """An executor sent a result, or where it is."""
+        call = self._in_flight.get(id)
+        if call is not None and call.held is None and _is_usual(value):
+            self._finish(call, value)
+            return
         if id == RESULTS_ID:
             results = parse(cb.Results, value)
             for each, result in zip(results.ids[:], results.values[:], strict=True):
-                call = self._in_flight.get(each)
-                if call is not None and call.held is None and _is_usual(result):
-                    self._finish(call, result)
-                else:
-                    self._on_result(each, result)
+                self._on_result(each, result)
             return
-        call, answer = self._in_flight.get(id), answer_forms.read(value)
+        answer = answer_forms.read(value)
         if call is None:
             if isinstance(answer, cb.Progress) and (items := self._ended_streams.get(id)) is not None:
                 items.add(answer)

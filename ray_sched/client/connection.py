@@ -18,6 +18,7 @@ import itertools
 import logging
 import math
 import os
+import secrets
 import select
 import threading
 import time
@@ -33,8 +34,16 @@ from ray_sched.client.port_sockets import PortSocket, RelayedPortSocket, take_me
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSender, DatagramSocket
-from ray_sched.wire.ports import DAG_CALL, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.datagrams import (
+    LARGEST_BYTES,
+    PAUSE_S,
+    AnySocket,
+    DatagramSender,
+    DatagramSocket,
+    PlainSocket,
+)
+from ray_sched.wire.lines import AGAIN_S, WANTS_LINES, Lines
+from ray_sched.wire.ports import CALL_PORTS, CONNECT, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
 from ray_sched.wire.readiness import has_message
 from ray_sched.wire.waker import HAS_EPOLL, Selector, Waker
 
@@ -42,8 +51,6 @@ log = logging.getLogger(__name__)
 
 READ_ATTEMPTS: Final = 3
 """How often a request that only reads may be sent."""
-DATAGRAM_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
-"""Ports that can be reached without ZeroMQ on the scheduler's machine (see `wire/datagrams.py`)."""
 IDLE_S: Final = 0.5
 """The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
 HELPED_SLEEP_S: Final = 0.05
@@ -90,6 +97,12 @@ class Connection:
         self._link: Link | None = None
         self._datagram_sender: DatagramSender | None = None
         self._datagram_results: DatagramSocket | None = None
+        self._lines: Lines | None = None
+        self._secret = secrets.token_hex()
+        self._ask_at = 0.0
+        """When the scheduler may be asked for lines again."""
+        self._large = 0
+        """The number of the latest request that was too large for a line."""
         own_sockets: list[zmq.Socket[bytes]] = []
         try:
             if relay_port:
@@ -113,6 +126,7 @@ class Connection:
         self._reply_to = self._address.encode()
         self._lock = threading.Lock()
         self._ports: dict[int, PortSocket] = {}
+        self._has_unsent = False
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
@@ -168,6 +182,14 @@ class Connection:
             tcp(self._ip, FUNCTION_CALL)
         )
 
+    def use_lines(self, local_ip: str) -> None:
+        """Take results on lines, and send calls on them (see `wire/lines.py`). This changes `reply_to`."""
+        with self._lock, contextlib.suppress(OSError):
+            self._lines = Lines(local_ip)
+            self._watch(self._lines)
+            self._address += f"+{self._lines.port}"
+            self._reply_to = self._address.encode()
+
     # --- sending ---
 
     def send_request(
@@ -196,15 +218,33 @@ class Connection:
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
             heapq.heappush(self._deadlines, (deadline, number))
             frames = [number.to_bytes(8, "little"), b"", *parts]
-            datagrams = self._datagram_sender if port in DATAGRAM_PORTS else None
-            if datagrams is not None and datagrams.send(tcp(self._ip, port), [self._reply_to, *frames]):
+            if port in CALL_PORTS and self._send_plainly(port, number, [self._reply_to, *frames]):
                 return
             to = self._ports.get(port) or self._connect(port)
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
+                self._has_unsent = True
             self._unread[to.socket] = None
             if to.unsent or timeout_s < IDLE_S or has_message(to.socket):
                 self._wake_thread()
+
+    def _send_plainly(self, port: int, number: int, frames: list[bytes]) -> bool:
+        """Return False if a request has to go over ZeroMQ."""
+        if self._lines is None:
+            datagrams = self._datagram_sender
+            return datagrams is not None and datagrams.send(tcp(self._ip, port), frames)
+        name = f"{self._secret} {port}"
+        # A cancellation must not overtake its call, which may take long to get there.
+        if not self._has_unsent and self._large not in self._requests and self._lines.send(name, frames):
+            return True
+        if sum(map(len, frames)) > LARGEST_BYTES:
+            self._large = number
+        if not self._lines.reaches(name) and (now := time.monotonic()) >= self._ask_at:
+            self._ask_at, asked = now + AGAIN_S, next(self._numbers)
+            request = WANTS_LINES + f"{self._address} {self._secret}".encode()
+            self._ports[CONNECT].send([asked.to_bytes(8, "little"), b"", request])
+            self._unread[self._ports[CONNECT].socket] = None
+        return False
 
     def request(
         self, port: int, parts: list[bytes], what: str, timeout_s: float, *, attempts: int = 1
@@ -234,7 +274,7 @@ class Connection:
         return replied.result()
 
     def has_unaccepted_calls(self) -> bool:
-        return any(request.port in DATAGRAM_PORTS for request in self._requests.copy().values())
+        return any(request.port in CALL_PORTS for request in self._requests.copy().values())
 
     def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
         """Wait until there is a reply, or until the time is over."""
@@ -363,31 +403,38 @@ class Connection:
         """Wait for messages and timers until this time at the latest, and handle them."""
         began = time.monotonic()
         sleep_s = 0 if self._unread else max(0.0, min(until, self._next_due) - began)
-        ready = [fd for fd, _ in self._epoll.poll(sleep_s)]
-        is_alone = time.monotonic() - began > PAUSE_S
-        if self._wake_fd in ready:
-            ready.remove(self._wake_fd)
-            self._wake.clear()
+        ready = self._epoll.poll(sleep_s)
+        now = time.monotonic()
+        is_alone = now - began > PAUSE_S
         messages: list[list[bytes]] = []
+        replies: list[tuple[_Request | None, list[bytes]]] = []
         with self._lock:
             self._next_due = math.inf
-            self._send_unsent()
+            if self._has_unsent:
+                self._send_unsent()
             unread, self._unread = self._unread, {}
-            for fd in ready:
-                unread[self._sockets[fd]] = None
+            for fd, _ in ready:
+                if fd == self._wake_fd:
+                    self._wake.clear()
+                else:
+                    unread[self._sockets[fd]] = None
             for socket in unread:
                 if take_messages(socket, messages, is_alone):
                     self._unread[socket] = None
             if self._link is not None and messages:
                 messages = self._link.take(messages)
                 self._unread[self._link.socket] = None  # it may have sent something
-            replies = [(self._request_of(message), message) for message in messages if len(message) != 2]
-            due = self._take_due()
-        self._results_read.extend(message for message in messages if len(message) == 2)
-        is_nested = self.is_in_callback()
-        self._thread_state.is_in_callback = True
+            for message in messages:
+                if len(message) == 2:
+                    self._results_read.append(message)
+                else:
+                    replies.append((self._request_of(message), message))
+            due = self._take_due(now)
+        state = self._thread_state
+        is_nested, state.is_in_callback = state.is_in_callback, True
         try:
-            self._run_callbacks(replies, due)
+            if replies or due:
+                self._run_callbacks(replies, due)
             while self._results_read and not is_nested:  # else a callback waits for a reply, not for results
                 try:
                     id, value = self._results_read.popleft()
@@ -395,7 +442,7 @@ class Connection:
                     break
                 self._run_callback(self.on_result, id.decode(errors="replace"), value)
         finally:
-            self._thread_state.is_in_callback = is_nested
+            state.is_in_callback = is_nested
 
     def _run_callbacks(
         self, replies: list[tuple[_Request | None, list[bytes]]], due: list[Callable[[], None]]
@@ -422,6 +469,7 @@ class Connection:
                     self._next_due = time.monotonic() + RESEND_S
                     blocked.add(port)
             waiting = [port for port in waiting if port.unsent and port not in blocked]
+        self._has_unsent = bool(blocked)
 
     def _request_of(self, reply: list[bytes]) -> _Request | None:
         """Return the request of a reply; None if it has timed out, or if the reply only accepts calls."""
@@ -432,9 +480,8 @@ class Connection:
             self._requests.pop(int.from_bytes(numbers[start : start + len(ACCEPTED)], "little"), None)
         return None
 
-    def _take_due(self) -> list[Callable[[], None]]:
+    def _take_due(self, now: float) -> list[Callable[[], None]]:
         """Return the functions of timers and time-outs that are due."""
-        now = time.monotonic()
         due: list[Callable[[], None]] = []
         while self._timers and self._timers[0][0] <= now:
             due.append(heapq.heappop(self._timers)[2])
@@ -529,7 +576,7 @@ class Connection:
         return connected
 
     def _watch(self, socket: AnySocket) -> None:
-        fd = socket.fileno() if isinstance(socket, DatagramSocket) else int(socket.getsockopt(zmq.FD))
+        fd = socket.fileno() if isinstance(socket, PlainSocket) else int(socket.getsockopt(zmq.FD))
         self._sockets[fd] = socket
         self._epoll.register(fd, READABLE)
 
@@ -555,6 +602,8 @@ class Connection:
                 self._datagram_results.close()
             if self._datagram_sender is not None:
                 self._datagram_sender.close()
+            if self._lines is not None:
+                self._lines.close()
             self._epoll.close()
             if self._own_epoll is not None:
                 self._own_epoll.close()

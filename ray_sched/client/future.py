@@ -231,6 +231,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         until = None if timeout is None else time.monotonic() + timeout
         with nesting.waiting():
             self._receive_until(self._has_ended, timeout)
+            if self._state == FINISHED:
+                return self._exception
             try:
                 return super().exception(None if until is None else until - time.monotonic())
             except concurrent.futures.TimeoutError:

@@ -8,7 +8,7 @@ from typing import Final
 import zmq
 
 from ray_sched.client.link import Link
-from ray_sched.wire.datagrams import AnySocket, DatagramSocket
+from ray_sched.wire.datagrams import AnySocket, PlainSocket
 from ray_sched.wire.readiness import has_message
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
 
@@ -51,11 +51,11 @@ def take_messages(socket: AnySocket, messages: list[list[bytes]], is_alone: bool
 
     `is_alone`: there probably is a single message.
     """
-    is_datagram = isinstance(socket, DatagramSocket)
+    is_plain = isinstance(socket, PlainSocket)
     for number in range(BATCH):
-        if is_datagram and not number:
+        if is_plain and not number:
             pass  # its descriptor is readable only if there is a message
-        elif (is_datagram and is_alone) or not has_message(socket):
+        elif (is_plain and is_alone) or not has_message(socket):
             return False
         try:
             messages.append(receive(socket))

@@ -425,7 +425,8 @@ class Dispatcher:
     ) -> Dispatched:
         table = self._table
         self._remember((now, id or key, key, name, executor, table.room[executor.kind].sizes, came_at))
-        table.note_calls((executor,))
+        if table.limits_calls:
+            table.note_calls((executor,))
         self._arrivals.on_function(name)
         if not executor.reports:
             table.book(executor)

@@ -33,7 +33,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSocket
+from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSocket, PlainSocket
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, has_message
 from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, receive
@@ -230,19 +230,21 @@ class Receiver:
         """
         if os.getpid() != self._process:
             return
-        with self._reading_messages, contextlib.suppress(zmq.ContextTerminated):
+        with self._reading_messages:
             # This takes a fifth of the time of asking the socket.
             if not self._closed and (self._has_user_messages or self._messages_changed.poll(0)):
-                self._has_user_messages = not self._receive_user_messages(MAX_USER_MESSAGES)
+                with contextlib.suppress(zmq.ContextTerminated):
+                    self._has_user_messages = not self._receive_user_messages(MAX_USER_MESSAGES)
 
     def _receive(self, timeout_s: float, calls: bool, control: bool) -> None:
         if self._closed:
             return
         assert self._readiness is not None
         unwanted = () if calls and control else self._calls if control else self._work
-        for socket in [socket for socket in self._left if socket not in unwanted]:
-            del self._left[socket]
-            self._readiness.check(socket)
+        for socket in [*self._left]:
+            if socket not in unwanted:
+                del self._left[socket]
+                self._readiness.check(socket)
         self._received = 0
         began = time.monotonic()
         sockets, woken = self._readiness.wait(timeout_s)
@@ -282,7 +284,7 @@ class Receiver:
         """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
         for number in range(BATCH):
             try:
-                if number == 1 and self._was_idle and isinstance(socket, DatagramSocket):
+                if number == 1 and self._was_idle and isinstance(socket, PlainSocket):
                     return True  # run this call before looking for more
                 if number == 1 and not has_message(socket):
                     return True
@@ -325,7 +327,7 @@ class Receiver:
                 return
             self._closed = True
             for socket in [*self._takers, *self._monitors]:
-                if not isinstance(socket, DatagramSocket):
+                if not isinstance(socket, PlainSocket):
                     with contextlib.suppress(zmq.ContextTerminated):
                         socket.disable_monitor()
                 socket.close(0)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from ray_sched.ingress.request_ports import AnyReply, Peer, count_refusal
+from ray_sched.ingress.request_ports import Peer, count_refusal
 from ray_sched.wire.codec import ACCEPTED, Reply
 
 
@@ -26,14 +26,13 @@ class ClientReplies:
     def refuse_partly(self, peer: Peer, reply: Reply) -> None:
         self._partly_refused.append((peer, reply))
 
-    def accept_later(self, peer: Peer, reply: AnyReply) -> AnyReply | None:
-        """Return the reply, or None if the caller numbers its requests: it gets one reply for many of
-        them."""
+    def accept_later(self, peer: Peer) -> bool:
+        """Return whether the caller numbers its requests: then it gets one reply for many of them."""
         socket, envelope, _ = peer
         if len(envelope[1]) != len(ACCEPTED):
-            return reply
+            return False
         self._accepted.setdefault((socket, envelope[0]), []).append(envelope[1])
-        return None
+        return True
 
     def flush(self) -> None:
         """Send each caller one reply with the numbers of its accepted requests."""

@@ -239,9 +239,9 @@ class CallHandler:
         if not call.name and call.calls:
             return self._on_batch(call.calls, peer, now)
         reply = self._take_call(call, body, peer[1][0], now)
-        if isinstance(reply, str):
-            reply = accepted(reply)
-        return self.replies.accept_later(peer, reply) if call.reply_to else reply
+        if call.reply_to and self.replies.accept_later(peer):
+            return None
+        return accepted(reply) if isinstance(reply, str) else reply
 
     def _on_batch(self, calls: Sequence[bytes], peer: Peer, now: float) -> AnyReply | None:
         """Take calls that came together. Each one is accepted or refused by itself."""
@@ -263,7 +263,7 @@ class CallHandler:
                     response.reasons.append(reply.reason[:MAX_REASON])
         self.send_waiting(now)
         if not response.refused:
-            return self.replies.accept_later(peer, response.SerializeToString())
+            return None if self.replies.accept_later(peer) else response.SerializeToString()
         self.replies.refuse_partly(peer, Reply(response.SerializeToString()))
         return None
 
@@ -322,8 +322,7 @@ class CallHandler:
         if continued:
             to = Destination.of_dag_call(call, dispatched[0])
         self._send(dispatched, now, to, continued)
-        reply = accepted(dispatched[0])
-        return self.replies.accept_later(peer, reply) if call.reply_to else reply
+        return None if call.reply_to and self.replies.accept_later(peer) else accepted(dispatched[0])
 
     def on_queued_call(self, body: bytes, now: float) -> None:
         """A one-shot call on a port without replies."""

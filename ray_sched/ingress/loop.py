@@ -56,7 +56,8 @@ from ray_sched.record_file import PendingRecords
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.datagrams import AnySocket, DatagramSocket
+from ray_sched.wire.datagrams import AnySocket, DatagramSocket, PlainSocket
+from ray_sched.wire.lines import LINES, WANTS_LINES, Lines
 from ray_sched.wire.readiness import Readiness
 from ray_sched.wire.sockets import bind, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
@@ -77,6 +78,8 @@ POLL_S: Final = 0.02
 IDLE_POLL_S: Final = 1.0
 """The same while nothing else is due."""
 SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_small)
+MAX_ASKED: Final = 200
+"""Bytes of an address and a secret."""
 PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
 
 
@@ -111,6 +114,8 @@ class IngressLoop:
         self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
         self._lost_call_checks = LostCallChecks(config, self._scheduler, self._on_checked)
         self._handlers: Handlers = {}
+        self._lines: dict[int, Lines] = {}
+        """For each port of calls."""
         sockets: list[tuple[ports.Port, AnySocket]] = []
         try:
             sockets += self._bind()
@@ -194,9 +199,13 @@ class IngressLoop:
     def _bind(self) -> Iterator[tuple[ports.Port, AnySocket]]:
         for port in ports.SCHEDULER:
             yield port, self._bound(zmq.ROUTER if port.has_replies else zmq.PULL, port)
-            if self._keys is None and port.number in (ports.FUNCTION_CALL, ports.DAG_CALL, ports.STATUS):
+            if self._keys is None and port.number in (*ports.CALL_PORTS, ports.STATUS):
                 with contextlib.suppress(OSError):  # without shared memory, everything comes over ZeroMQ
                     yield port, DatagramSocket(ports.tcp(self._config.address, port.number))
+            if self._keys is None and port.number in ports.CALL_PORTS:
+                with contextlib.suppress(OSError):
+                    self._lines[port.number] = Lines()
+                    yield port, self._lines[port.number]
 
     def _serve(self, port: int, socket: AnySocket) -> None:
         """Handle the requests of a port."""
@@ -205,12 +214,12 @@ class IngressLoop:
             ports.FUNCTION_CALL: self.calls.on_call,
             ports.DAG_CALL: self.calls.on_dag_call,
         }
-        if not isinstance(socket, DatagramSocket):
+        if not isinstance(socket, PlainSocket):
             socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handle = handlers.get(port) or partial(self._forwarding.forward, port)
         receive: Callable[[AnySocket], list[bytes]] = receive_request
         if port == ports.CONNECT:
-            assert not isinstance(socket, DatagramSocket)
+            assert not isinstance(socket, PlainSocket)
             self._connections = Connections(socket)
             self._handlers[self._connections.events] = self._on_connections_closed
             receive = self._connections.receive_request
@@ -264,8 +273,8 @@ class IngressLoop:
                 for socket in sockets:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
-                    self.calls.save_calls()
                     self.executors.flush(now)
+                    self.calls.save_calls()  # after sending: no caller has a reply for these calls yet
                 if self.calls.cancelled:
                     self.calls.fail_cancelled(now)
                 if self.calls.waiting_calls:
@@ -304,7 +313,7 @@ class IngressLoop:
     def _close(self, sockets: Iterable[AnySocket]) -> None:
         """Free the ports."""
         for socket in sockets:
-            if isinstance(socket, DatagramSocket):
+            if isinstance(socket, PlainSocket):
                 socket.close()
         self._authenticator.close()
         self._context.destroy(0)
@@ -320,13 +329,17 @@ class IngressLoop:
             self.calls.programs.reported(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
             self.calls.programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
+        elif body.startswith(WANTS_LINES):
+            address, _, secret = parse_text("lines", body[len(WANTS_LINES) :][:MAX_ASKED]).partition(" ")
+            for port, lines in self._lines.items():
+                lines.open(address, [f"{secret} {port}".encode()])
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self.calls.table.executors.values()
             # A group without executors may wait for original ones.
             is_ours = all(e.is_ours for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
-            about = f"{self._versions} {ONLY_OURS}" if is_ours else self._versions
+            about = " ".join([self._versions, *[ONLY_OURS] * is_ours, *[LINES] * bool(self._lines)])
             self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply

@@ -17,7 +17,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
-from ray_sched.wire.datagrams import AnySocket, DatagramSocket
+from ray_sched.wire.datagrams import AnySocket, PlainSocket
 from ray_sched.wire.readiness import has_message
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, receive_request, send_part
 
@@ -31,7 +31,7 @@ that thread and the clients waiting. So a turn first sends half as many as it us
 
 PAUSE_S: Final = 0.0001
 """After a longer pause, there probably is a single request. Looking for more takes as long as choosing an
-executor. A `DatagramSocket` will be readable again if there are more."""
+executor. A `PlainSocket` will be readable again if there are more."""
 
 Drop = Callable[[str, object], None]
 """Count and log a message that is ignored: its kind, and why."""
@@ -104,7 +104,7 @@ def request_handler(
 
     def on_readable(socket: AnySocket, now: float) -> bool:
         nonlocal usual, before
-        is_alone = now - before > PAUSE_S and isinstance(socket, DatagramSocket)
+        is_alone = now - before > PAUSE_S and isinstance(socket, PlainSocket)
         before = now
         together = min(int(usual / 2 + 0.9), REPLIES_TOGETHER // 2)
         last = int(usual)
@@ -196,9 +196,9 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> bool:
     """Send a reply. Returns False if too many messages wait at its receiver: then it can be sent later."""
     socket, envelope, wants_reason = peer
     body, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
-    if isinstance(socket, DatagramSocket):
+    if isinstance(socket, PlainSocket):
         parts = [*envelope[1:], body, reason.encode()] if wants_reason else [*envelope[1:], body]
-        return socket.reply(envelope[0].decode(), parts) or not socket.reaches(envelope[0].decode())
+        return socket.send(envelope[0].decode(), parts) or not socket.reaches(envelope[0].decode())
     try:
         for part in envelope:
             send_part(socket, part, DONTWAIT_SNDMORE)

@@ -74,9 +74,33 @@ def address_path(kind: object, address: str) -> str:
     return f"{folder}/{kind}-{namespace}-{address}"
 
 
-class DatagramSocket:
-    """Receives what is sent to a ZeroMQ address on this machine. `receive` is what ZeroMQ sockets are read
-    with."""
+class PlainSocket:
+    """Carries messages of a ZeroMQ socket without ZeroMQ. It is readable as long as it has messages."""
+
+    def fileno(self) -> int:
+        raise NotImplementedError
+
+    def has_message(self) -> bool:
+        raise NotImplementedError
+
+    def receive(self) -> list[bytes]:
+        """Return the parts of the next message. Raises zmq.Again if there is none."""
+        raise NotImplementedError
+
+    def send(self, address: str, parts: Sequence[bytes]) -> bool:
+        """Send a message to a ZeroMQ address; returns False if it was not taken."""
+        raise NotImplementedError
+
+    def reaches(self, address: str) -> bool:
+        """Return whether the address may take a message later."""
+        raise NotImplementedError
+
+    def close(self, linger_ms: int = 0) -> None:
+        raise NotImplementedError
+
+
+class DatagramSocket(PlainSocket):
+    """Receives what is sent to a ZeroMQ address on this machine."""
 
     def __init__(self, address: str) -> None:
         """Raises OSError where nothing can listen there."""
@@ -97,11 +121,9 @@ class DatagramSocket:
         return self._socket.fileno()
 
     def has_message(self) -> bool:
-        """Return whether there is one to receive."""
         return fcntl.ioctl(self._socket, termios.FIONREAD, NONE) != NONE
 
     def receive(self) -> list[bytes]:
-        """The parts of the next message. Raises zmq.Again if there is none."""
         try:
             message = self._socket.recv(LARGEST_BYTES)
         except BlockingIOError:
@@ -112,13 +134,11 @@ class DatagramSocket:
             return [message]
         return parts if type(parts) is list else [message]
 
-    def reply(self, address: str, parts: Sequence[bytes]) -> bool:
-        """Send a message to a ZeroMQ address; returns False if it was not taken."""
+    def send(self, address: str, parts: Sequence[bytes]) -> bool:
         self._sender = self._sender or DatagramSender()
         return self._sender.send(address, parts)
 
     def reaches(self, address: str) -> bool:
-        """As `DatagramSender.reaches`."""
         return self._sender is not None and self._sender.reaches(address)
 
     def close(self, linger_ms: int = 0) -> None:
@@ -130,7 +150,7 @@ class DatagramSocket:
             self._sender.close()
 
 
-AnySocket = zmq.Socket[bytes] | DatagramSocket
+AnySocket = zmq.Socket[bytes] | PlainSocket
 
 
 class DatagramSender:
@@ -170,7 +190,7 @@ class DatagramSender:
         to = None
         try:
             to = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-            to.connect(self._prefix + address.removeprefix("tcp://"))
+            to.connect(self._path(address))
         except OSError:
             if to is not None:
                 to.close()
@@ -181,7 +201,10 @@ class DatagramSender:
 
     def reaches(self, address: str) -> bool:
         """Return whether a process on this machine listens at a ZeroMQ address."""
-        return os.path.exists(self._prefix + address.removeprefix("tcp://"))
+        return os.path.exists(self._path(address))
+
+    def _path(self, address: str) -> str:
+        return self._prefix + address.removeprefix("tcp://").partition("+")[0]  # see `lines.py`
 
     def close(self) -> None:
         """Close the connections. The next message opens a new one."""

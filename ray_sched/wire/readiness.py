@@ -9,7 +9,7 @@ from typing import Final
 import zmq
 import zmq.backend
 
-from ray_sched.wire.datagrams import AnySocket, DatagramSocket
+from ray_sched.wire.datagrams import AnySocket, PlainSocket
 
 _get_option: Final = zmq.backend.Socket.get
 """`socket.getsockopt` without its conversion to enumerations, which takes longer than the call."""
@@ -20,7 +20,7 @@ _POLLIN: Final = int(zmq.POLLIN)
 def has_message(socket: AnySocket) -> bool:
     """Return whether a message can be received. Trying to receive costs three times as much if there
     is none."""
-    if isinstance(socket, DatagramSocket):
+    if isinstance(socket, PlainSocket):
         return socket.has_message()
     return bool(int(_get_option(socket, _EVENTS)) & _POLLIN)
 
@@ -32,21 +32,21 @@ class Readiness:
     Sending or receiving resets it, even if messages are left. So the caller has to read a socket until it is
     empty, and to call `check` for sockets that it used otherwise. (See ZMQ_FD in the ZeroMQ manual.)
 
-    A `DatagramSocket` is readable as long as it has messages.
+    A `PlainSocket` is readable as long as it has messages.
     """
 
     def __init__(self, sockets: Iterable[AnySocket], wake_fd: int) -> None:
         self._epoll = select.epoll()
         self._by_fd: dict[int, AnySocket] = {}
         self._to_check: dict[AnySocket, None] = {}
-        self._left: set[DatagramSocket] = set()
+        self._left: set[PlainSocket] = set()
         for socket in sockets:
             self.add(socket)
         self._epoll.register(wake_fd, select.EPOLLIN)
         self._wake_fd = wake_fd
 
     def add(self, socket: AnySocket) -> None:
-        fd = socket.fileno() if isinstance(socket, DatagramSocket) else int(socket.getsockopt(zmq.FD))
+        fd = socket.fileno() if isinstance(socket, PlainSocket) else int(socket.getsockopt(zmq.FD))
         self._by_fd[fd] = socket
         self._epoll.register(fd, select.EPOLLIN)
         self._to_check[socket] = None
@@ -81,7 +81,7 @@ class Readiness:
 
     def leave(self, socket: AnySocket) -> bool:
         """Do not return this socket until `check` is called for it. Returns whether it has a message."""
-        if isinstance(socket, DatagramSocket):
+        if isinstance(socket, PlainSocket):
             self._left.add(socket)
             self._epoll.modify(socket.fileno(), 0)
             return True

@@ -14,7 +14,7 @@ import socket as sockets
 import struct
 import time
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
@@ -23,7 +23,8 @@ import zmq.backend
 
 from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.datagrams import AnySocket, DatagramSender, DatagramSocket
+from ray_sched.wire.datagrams import AnySocket, DatagramSender, PlainSocket
+from ray_sched.wire.lines import Lines
 from ray_sched.wire.ports import tcp
 
 HIGH_WATER_MARK: Final = 10_000
@@ -52,7 +53,7 @@ receive_part: Final = zmq.backend.Socket.recv
 
 def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
     """Return all parts of the next message, after the parts in `first`. Raises zmq.Again if there is none."""
-    if isinstance(socket, DatagramSocket):
+    if isinstance(socket, PlainSocket):
         return socket.receive()
     frames = [*first]
     while True:
@@ -65,7 +66,7 @@ def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
 
 def receive_request(socket: AnySocket) -> list[bytes]:
     """As `receive`, for a ROUTER socket: its first part, the sender's identity, is never the last one."""
-    if isinstance(socket, DatagramSocket):
+    if isinstance(socket, PlainSocket):
         return socket.receive()
     return receive(socket, receive_part(socket, DONTWAIT))
 
@@ -89,11 +90,12 @@ def receive_batch(
 
 # --- addresses ---
 
-_KEY: Final = "(?:/([0-9a-f]{64}))?"
+_KEY: Final = r"(?:/([0-9a-f]{64})|\+\d{1,5})?"
 LITERAL_ADDRESS: Final = re.compile(
     r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|\d{1,3}(?:\.\d{1,3}){3}):(\d{1,5})" + _KEY
 )
-"""IP address, port, and the port's public key if the group uses CURVE (see `curve`)."""
+"""IP address, port, and the port's public key if the group uses CURVE (see `curve`), or else a client's
+port for lines (see `lines`)."""
 ADDRESS: Final = re.compile(r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|[A-Za-z0-9._-]{1,253}):(\d{1,5})" + _KEY)
 """The same, or with a host name."""
 REFUSAL_S: Final = 3.0
@@ -166,6 +168,7 @@ class PushSockets:
         self._evicted_linger_ms = evicted_linger_ms
         self._only_connected = only_connected
         self._datagrams = DatagramSender() if keys is None and not only_connected else None
+        self._lines: Lines | None = None
         self._evicted_at: deque[float] = deque(maxlen=MAX_LINGERING)
         """When the latest lingering sockets were evicted."""
         self._freed_at = -math.inf
@@ -182,8 +185,15 @@ class PushSockets:
         Returns False if the socket's queue is full or the process has no room for another socket. Raises
         BadMessageError if the address is not valid.
         """
-        if self._datagrams is not None and self._datagrams.send(address, parts):
+        if self._lines is not None and self._lines.send(address, parts):
             return True
+        if self._datagrams is not None:
+            if self._datagrams.send(address, parts):
+                return True
+            if "+" in address and not self._datagrams.reaches(address):
+                with contextlib.suppress(OSError):
+                    self._lines = self._lines or Lines()
+                    self._lines.open(address)
         socket = self._socket(address)
         if socket is None:
             return False
@@ -195,13 +205,15 @@ class PushSockets:
             return False
         return True
 
-    def send_all(self, address: str, messages: Iterable[bytes]) -> int:
+    def send_all(self, address: str, messages: Sequence[bytes]) -> int:
         """Send messages of one part in order. Returns how many the socket took."""
-        messages, sent = list(messages), 0
+        sent = 0
         if self._datagrams is not None:
-            while sent < len(messages) and self._datagrams.send(address, (messages[sent],)):
+            for message in messages:
+                if not self._datagrams.send(address, (message,)):
+                    break
                 sent += 1
-            if sent == len(messages):
+            else:
                 return sent
         socket = self._socket(address)
         if socket is None:
@@ -236,6 +248,9 @@ class PushSockets:
         """Close all sockets. They may go on sending what waits in them for `linger_ms`."""
         if self._datagrams is not None:
             self._datagrams.close()
+        if self._lines is not None:
+            self._lines.close()
+            self._lines = None
         while self._sockets:
             self._sockets.popitem()[1][0].close(linger_ms)
 
