@@ -25,6 +25,7 @@ import zmq
 from benchmarks.helper import end_with_parent, say_ready
 from ray_sched.core.call_messages import NUMBER_TAG
 from ray_sched.core.executor_table import COUNT_MASK
+from ray_sched.core.pins import answer_name
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.ports import PIN_ACCEPT, STATUS, WIDE, tcp
@@ -65,8 +66,8 @@ class Pins:
         self._received = 0
         self.delay_s = 0.0
         self.has_load = True
-        self.due: deque[tuple[float, int]] = deque()
-        """When which of them is to answer a pin."""
+        self.due: deque[tuple[float, int, str]] = deque()
+        """When which of them is to answer the pin of which function."""
         self.sockets: dict[zmq.SyncSocket, tuple[str, int]] = {}
         for tid in range(count):
             for kind, base in (("pin", LAYOUT.pin), ("unpin", LAYOUT.unpin)):
@@ -82,17 +83,19 @@ class Pins:
         kind, tid = self.sockets[socket]
         raw = socket.recv()
         if kind == "pin":
-            self._functions[tid].add(internal_pb2.PinFunction.FromString(raw).name)
-            self.due.append((time.monotonic() + self.delay_s, tid))
+            function = internal_pb2.PinFunction.FromString(raw).name
+            self._functions[tid].add(function)
+            self.due.append((time.monotonic() + self.delay_s, tid, function))
         else:
             self._functions[tid].discard(raw.decode())
             self.report(tid)
 
     def answer_due(self) -> None:
         while self.due and time.monotonic() >= self.due[0][0]:
-            _, tid = self.due.popleft()
+            _, tid, function = self.due.popleft()
             self.report(tid)
-            self._answers.send(cb.GenericResponse(success=True).SerializeToString())
+            name = answer_name((self._ip, tid), function) if self.has_load else ""
+            self._answers.send(cb.GenericResponse(success=True, response_id=name).SerializeToString())
 
     def report(self, tid: int) -> None:
         functions = sorted(self._functions[tid])
