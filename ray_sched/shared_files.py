@@ -57,6 +57,9 @@ MAX_WRITABLE: Final = 16
 """The same for files whose mapping is kept for writing."""
 WRITABLE_BYTES: Final = 1 << 22
 """Smaller files are not mapped for writing."""
+AHEAD_BYTES: Final = 1 << 24
+FAULT_BYTES: Final = 1 << 16
+"""Linux maps so much of a file when a page is missing."""
 HEAD: Final = struct.Struct("=QQ")
 """The writer's note (any number), and the number of parts. The sizes of the parts follow."""
 _numbers = itertools.count(1)
@@ -302,7 +305,7 @@ class Content:
     def __init__(self, path: str) -> None:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            content = _content_of(file, path)
+            content = _mapped_file(file, path)
         finally:
             os.close(file)
         self.note, count = HEAD.unpack_from(content)
@@ -316,8 +319,15 @@ class Content:
         body, *buffers = self.parts
         return unpickling.load(body, buffers)
 
+    def map_ahead(self) -> None:
+        """Let another thread touch the pages of large arrays. That saves their reader a sixth of its time."""
+        large = [part for part in self.parts[1:] if part.nbytes >= AHEAD_BYTES]
+        if large and (numpy := sys.modules.get("numpy")) is not None:
+            pages = [numpy.frombuffer(part, "u1")[::FAULT_BYTES] for part in large]
+            threading.Thread(target=lambda: [each.max() for each in pages], name="pages", daemon=True).start()
 
-def _content_of(file: int, path: str) -> memoryview:
+
+def _mapped_file(file: int, path: str) -> memoryview:
     fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
     if os.stat(path).st_ino != os.fstat(file).st_ino:  # before the lock, it could become a spare file
         raise FileNotFoundError(path)
@@ -331,9 +341,14 @@ def _content_of(file: int, path: str) -> memoryview:
     return memoryview(mapped)
 
 
+def content_of(name: str) -> Content:
+    """Raises FileNotFoundError, for example on another machine."""
+    return Content(_path(name))
+
+
 def read(name: str) -> Any:
-    """Return the object from a file. Raises FileNotFoundError, for example on another machine."""
-    return Content(_path(name)).load()
+    """Return the object from a file. Raises as `content_of` does."""
+    return content_of(name).load()
 
 
 def offer(key: str, content: bytes) -> None:
@@ -361,13 +376,13 @@ def is_own(name: str) -> bool:
 
 def hash_of(name: str) -> str:
     """Return the hash of a file's object. Raises FileNotFoundError."""
-    return digest("".join(map(digest, Content(_path(name)).parts)).encode())
+    return digest("".join(map(digest, content_of(name).parts)).encode())
 
 
 def sample_of(name: str) -> str:
     """Return the hash of some bytes of a file's object. That is fast, and tells most objects apart. Raises
     FileNotFoundError."""
-    parts = Content(_path(name)).parts
+    parts = content_of(name).parts
     return digest(b"".join(part[:: len(part) // SAMPLE_BYTES | 1].tobytes() for part in parts))
 
 
@@ -380,7 +395,7 @@ def digest(content: bytes | memoryview) -> str:
 @contextlib.contextmanager
 def opened(name: str) -> Iterator[tuple[BinaryIO, int]]:
     """Yield a file and the size of its content: it may have been a larger spare file."""
-    content = Content(_path(name))  # while this exists, nobody writes to the file
+    content = content_of(name)  # while this exists, nobody writes to the file
     sizes = [len(part) for part in content.parts]
     with open(_path(name), "rb") as file:
         yield file, _starts(sizes)[-1] + sizes[-1]

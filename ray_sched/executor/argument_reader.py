@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
-from ray_sched import file_transfers
+from ray_sched import file_transfers, shared_files
 from ray_sched.client.shared_values import gone
 from ray_sched.core.destination import SHARED_VALUES
 from ray_sched.core.executing.events import (
@@ -71,9 +71,11 @@ class ArgumentReader:
         self._cancelled = cancelled
         self._unlocked = unlocked
         self._cached: dict[str, CachedValue] = {}
+        self._files: list[shared_files.Content] = []
 
     def release(self) -> None:
-        """Free the arguments that came from the cache. That takes time, so send the results first."""
+        """Free the arguments that came from files. That takes time, so send the results first."""
+        self._files.clear()
         if self._cached:
             keys, self._cached = [*self._cached], {}
             self._cache.prepare(keys)
@@ -99,18 +101,22 @@ class ArgumentReader:
         return arguments
 
     def _argument(self, value: cb.Value, request: Request) -> Any:
-        try:
+        if not value.shared:
             return from_value(value)
-        except FileNotFoundError:
-            if not value.shared:
-                raise
+        content = self._content(request.origin, value.shared)
+        argument = content.load()
+        content.map_ahead()
+        self._files.append(content)
+        return argument
+
+    def _content(self, origin: str, name: str) -> shared_files.Content:
+        with contextlib.suppress(FileNotFoundError):
+            return shared_files.content_of(name)
         try:
-            place = request.origin, value.shared
-            with file_transfers.hashes_of(*place) as (sample, unused, whole):
-                content = self._cache.constant(sample, partial(file_transfers.get, *place), whole, unused)
+            with file_transfers.hashes_of(origin, name) as (sample, unused, whole):
+                return self._cache.constant(sample, partial(file_transfers.get, origin, name), whole, unused)
         except (OSError, ValueError) as error:
             raise NotSharedError from error
-        return content.load()
 
     def resolve(self, prepared: list[list[Any] | Failed], run: Run, dependencies: list[Dependencies]) -> None:
         """Replace references by the values of their keys. Those to one key get the same object."""

@@ -163,6 +163,7 @@ class Runner:
                 self._answers.link(request.answer_to, request.once)
         results = self._results(run, dependencies)
         if results[0] is _STARTED:
+            self._arguments.release()
             return (True,)
         first = requests[0]
         while first.following and not isinstance(results[0], Failed):
