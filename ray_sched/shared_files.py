@@ -416,7 +416,7 @@ class OwnFile:
         weakref.finalize(self, remove, name)
         self.size = size(name)
         if type(written).__module__ == "numpy":
-            with contextlib.suppress(TypeError):  # for example, the array is a view of bytes
+            with contextlib.suppress(TypeError, AttributeError):  # a view of bytes, or no array
                 sources[name] = weakref.ref(written if written.base is None else written.base)
 
 

@@ -5,9 +5,12 @@ import os
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 
 from ray_sched import file_transfers, shared_files
+from ray_sched.client.arguments import Needs, add_arguments
+from ray_sched.wire import cloudburst_pb2 as cb
 
 
 def test_a_forked_process_hashes_large_values_as_its_parent_does():
@@ -37,3 +40,10 @@ def test_only_who_has_the_token_gets_and_puts_files():
                 pass
     for each in (name, copy):
         shared_files.remove(each)
+
+
+def test_objects_of_numpy_that_own_no_memory_can_be_arguments():
+    for argument in (np.poly1d(np.ones(100_000)), np.frombuffer(bytes(800_000)), np.str_("x" * 100_000)):
+        needs, arguments = Needs(), cb.Arguments()
+        add_arguments(arguments, "call", [argument], needs, shares=True, by_name=False)
+        assert np.all(shared_files.read(arguments.values[0].shared) == argument)

@@ -405,7 +405,6 @@ class Connection:
         sleep_s = 0 if self._unread else max(0.0, min(until, self._next_due) - began)
         ready = self._epoll.poll(sleep_s)
         now = time.monotonic()
-        is_alone = now - began > PAUSE_S
         messages: list[list[bytes]] = []
         replies: list[tuple[_Request | None, list[bytes]]] = []
         with self._lock:
@@ -418,6 +417,8 @@ class Connection:
                     self._wake.clear()
                 else:
                     unread[self._sockets[fd]] = None
+            # Before a time-out, all messages are read: the reply may be among them.
+            is_alone = now - began > PAUSE_S and not (self._deadlines and self._deadlines[0][0] <= now)
             for socket in unread:
                 if take_messages(socket, messages, is_alone):
                     self._unread[socket] = None
