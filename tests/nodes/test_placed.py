@@ -81,12 +81,22 @@ def test_after_the_idle_time_the_cpus_are_free_and_calls_bring_executors_back(cl
 
 
 def test_a_restarted_policy_finds_the_executors_and_starts_no_second_set(client: Client) -> None:
-    call = client.submit(time.sleep, 3)
-    eventually(lambda: supply(HOST)["there"] == 1, "it runs")
+    def stay() -> None:
+        """Keep the executor from leaving, however long the restart takes."""
+        steps = ray_sched.library().set("restart")
+        steps.add("runs")
+        while "may end" not in steps:
+            time.sleep(0.1)
+
+    call = client.submit(stay)
+    eventually(lambda: "runs" in client.set("restart") and supply(HOST)["there"] == 1, "it runs", START_S)
     before = set(names.roles_by_group()[HOST])
     os.kill(policy_status(HOST)["pid"], signal.SIGKILL)
-    eventually(lambda: supply(HOST)["there"] == 1, "the new process finds the executor")
-    assert set(names.roles_by_group()[HOST]) == before
+    try:
+        eventually(lambda: supply(HOST)["there"] == 1, "the new process finds the executor")
+        assert set(names.roles_by_group()[HOST]) <= before  # one of the test before may have left since
+    finally:
+        client.set("restart").add("may end")
     assert call.result(timeout=WAIT_S) is None
 
 
