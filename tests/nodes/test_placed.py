@@ -88,13 +88,14 @@ def test_a_restarted_policy_finds_the_executors_and_starts_no_second_set(client:
         while "may end" not in steps:
             time.sleep(0.1)
 
+    eventually(all_have_left, "the executors of other tests leave")
     call = client.submit(stay)
     eventually(lambda: "runs" in client.set("restart") and supply(HOST)["there"] == 1, "it runs", START_S)
     before = set(names.roles_by_group()[HOST])
     os.kill(policy_status(HOST)["pid"], signal.SIGKILL)
     try:
         eventually(lambda: supply(HOST)["there"] == 1, "the new process finds the executor")
-        assert set(names.roles_by_group()[HOST]) <= before  # one of the test before may have left since
+        assert set(names.roles_by_group()[HOST]) == before
     finally:
         client.set("restart").add("may end")
     assert call.result(timeout=WAIT_S) is None

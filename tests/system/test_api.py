@@ -454,9 +454,11 @@ def test_results_leave_nothing_in_the_store(client: Client, group: Any) -> None:
     def keys() -> int:
         return int(group.status()["kvs"]["keys"])
 
-    before = keys()
-    for number in range(100):
-        assert list(client.map(square, [number])) == [client.submit(square, number).result(WAIT_S)]
-    assert all(future.result(WAIT_S) for future in [client.submit(square, 1) for _ in range(100)])
-    # The store also gets the function, statistics, and what calls of earlier tests leave.
-    assert keys() - before < 50
+    def leaves_nothing() -> bool:
+        before = keys()
+        client.submit(square, 1).result(WAIT_S)
+        list(client.map(square, range(500)))
+        return keys() == before
+
+    # Others write to the store now and then. Results would add keys each time.
+    eventually(leaves_nothing, "calls add no key")
