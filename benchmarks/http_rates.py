@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
+
+from ray_sched.web.server import create_server, listening
 
 CONNECTIONS: Final = 16
 REQUESTS: Final = 5000
@@ -50,9 +51,7 @@ def ms_per_request(address: str) -> float:
 
 @contextlib.contextmanager
 def bare_server(ip: str) -> Iterator[str]:
-    with socket.socket(proto=socket.IPPROTO_TCP) as listener:
-        listener.bind((ip, 0))
-        listener.listen()
+    with listening(ip, 0) as listener:
         number = listener.fileno()
         with subprocess.Popen([sys.executable, "-m", __name__, str(number)], pass_fds=[number]) as server:
             try:
@@ -67,5 +66,4 @@ async def _increment(request: Request) -> JSONResponse:
 
 if __name__ == "__main__":
     app = Starlette(routes=[Route("/functions/{name}", _increment, methods=["POST"])])
-    config = uvicorn.Config(app, log_config=None, access_log=False, server_header=False, proxy_headers=False)
-    uvicorn.Server(config).run([socket.socket(fileno=int(sys.argv[1]))])
+    create_server(app).run([socket.socket(fileno=int(sys.argv[1]))])

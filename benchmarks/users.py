@@ -294,7 +294,7 @@ def http(row: str, client: Client, ray: Any) -> Result:
                 "ours": lambda: http_rates.ms_per_request(ours),
                 "bare Starlette": lambda: http_rates.ms_per_request(bare),
             },
-            {"bare Starlette": 2},
+            {"bare Starlette": 1 / 0.4},  # at least 0.4 of its requests a second
         )
 
 

@@ -46,12 +46,6 @@ class Items:
         self.future = future
         future.add_done_callback(lambda _: self._wake())
 
-    def on_change(self, wake: Callable[[], object]) -> None:
-        """Call `wake` when an item comes or the call ends, until an item is taken; maybe also later."""
-        self._wake = wake
-        if self._unread or self.future.done():
-            wake()
-
     def add(self, progress: cb.Progress) -> None:
         if not progress.HasField("item"):
             return

@@ -25,9 +25,7 @@ _HEADERS: Final = {
     "cache-control": "no-store",
     "cross-origin-resource-policy": "same-origin",
 }
-
-
-SAFE_HEADERS: Final = {name.encode(): value.encode() for name, value in _HEADERS.items()}
+_SAFE_HEADERS: Final = {name.encode(): value.encode() for name, value in _HEADERS.items()}
 
 
 class Access:
@@ -51,7 +49,7 @@ class Access:
 
         async def send_safely(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*(SAFE_HEADERS | dict(message["headers"])).items()]
+                message["headers"] = [*(_SAFE_HEADERS | dict(message["headers"])).items()]
                 if sets_cookie:
                     cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
                     message["headers"].append((b"set-cookie", cookie.encode()))
@@ -65,15 +63,6 @@ class Access:
             await problem.response(extra)(scope, receive, send_safely)
             return
         await self._app(scope, receive, send_safely)
-
-    def admits(self, headers: dict[str, str]) -> bool:
-        """Return whether a request without a query is allowed."""
-        try:
-            self._check_origin(headers)
-            self._check_token(b"", headers)
-        except ProblemError:
-            return False
-        return True
 
     def _check_origin(self, headers: dict[str, str]) -> None:
         """Refuse requests that another site's page makes, also one whose name now has our address."""

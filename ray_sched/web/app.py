@@ -15,7 +15,6 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import Receive, Scope, Send
 
 from ray_sched.client import spans
 from ray_sched.cluster import names
@@ -29,7 +28,6 @@ from ray_sched.web.live import Live
 from ray_sched.web.openapi import Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
 from ray_sched.web.recent_calls import RecentCalls
-from ray_sched.web.short_requests import BEGUN
 
 _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
@@ -71,21 +69,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         },
     )
     app.router.redirect_slashes = False
-
-    async def route(scope: Scope, receive: Receive, send: Send) -> None:
-        """Let calls of functions pass Starlette's layers."""
-        path = scope["path"]
-        if scope["method"] != "POST" or not path.startswith("/functions/"):
-            await app(scope, receive, send)
-            return
-        scope["path_params"] = {"name": path.removeprefix("/functions/")}
-        try:
-            response = await pages.call_function(Request(scope, receive))
-        except ProblemError as problem:
-            response = problem.response()
-        await response(scope, receive, send)
-
-    return Access(route, config.web.token, config.web_host, config.web.port)
+    return Access(app, config.web.token, config.web_host, config.web.port)
 
 
 def _on_problem(request: Request, error: Exception) -> Response:
@@ -119,11 +103,8 @@ class _Pages:
     # --- for programs ---
 
     async def call_function(self, request: Request) -> Response:
-        headers = request.scope[HEADERS]
-        if begun := request.scope.get("state", {}).get(BEGUN):
-            return await self._calls.respond(begun.pop(), None, headers.get("accept", ""))
-        body = await self._body(request)
-        call = function_call(request.scope["path_params"]["name"], body, headers.get("content-type", ""))
+        content_type = request.scope[HEADERS].get("content-type", "")
+        call = function_call(request.path_params["name"], await self._body(request), content_type)
         return await self._call(request, call)
 
     async def call_dag(self, request: Request) -> Response:
@@ -135,7 +116,7 @@ class _Pages:
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.respond(self._calls.begin(call), timeout_s, headers.get("accept", ""))
+            return await self._calls.respond(call, timeout_s, headers.get("accept", ""))
         call_id = await self._calls.start(call)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
@@ -251,6 +232,9 @@ class _Pages:
         return await asyncio.to_thread(function, *args)
 
     async def _body(self, request: Request) -> bytes:
+        """Return the whole body. Raises ProblemError: a call with a part of it would get wrong arguments."""
+        if _may_hide_body(request):
+            raise ProblemError(411, "send Content-Length with HTTP/1.0, also if the body is empty")
         parts, size = [], 0
         while (message := await request.receive())["type"] == "http.request":
             parts.append(message.get("body", b""))
@@ -260,6 +244,20 @@ class _Pages:
             if not message.get("more_body"):
                 return b"".join(parts)
         raise ProblemError(400, "the connection was closed before the body was complete")
+
+
+def _may_hide_body(request: Request) -> bool:
+    """True for HTTP/1.0 without a length: the server would not read a body that follows.
+
+    nginx forwards a request without a body in that form, but adds `Connection: close`.
+    """
+    headers = request.scope[HEADERS]
+    return (
+        request.scope["http_version"] == "1.0"
+        and "content-length" not in headers
+        and "transfer-encoding" not in headers
+        and headers.get("connection") != "close"
+    )
 
 
 def _options(request: Request) -> tuple[bool, float | None]:

@@ -138,23 +138,8 @@ def content_type_of(body: bytes) -> str:
 def response_of(value: cb.Value, what: str) -> Response:
     """Return the answer that has a result. Raises ProblemError for an error value."""
     _check(value, what)
-    return Response(value.body, media_type=_media_type_of(value))
-
-
-def small_result(items: Items, max_bytes: int) -> tuple[bytes, str] | None:
-    """Return the body and its media type if a call has ended with a small result; else None."""
-    try:
-        raw = b"" if items.executor else items.future.raw(0)
-        value = parse(cb.Value, raw) if 0 < len(raw) <= max_bytes else None
-    except RaySchedError:
-        return None
-    if value is None or value.type not in (cb.JSON, cb.BYTES) or value.HasField("items"):
-        return None  # errors are pickles
-    return value.body, _media_type_of(value)
-
-
-def _media_type_of(value: cb.Value) -> str:
-    return content_type_of(value.body) if value.type == cb.BYTES else "application/json"
+    media_type = content_type_of(value.body) if value.type == cb.BYTES else "application/json"
+    return Response(value.body, media_type=media_type)
 
 
 def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
@@ -218,18 +203,13 @@ class HttpCalls:
         """As `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
 
-    def begin(self, call: Call) -> Items:
-        """Send a call for `respond`. Raises ProblemError."""
-        items = self._calls.new_items()
-        self._send(call, items=items)
-        return items
-
-    async def respond(self, items: Items, timeout_s: float | None, accept: str = "") -> Response:
-        """Return the answer with a call's result, or with the items of a generator.
+    async def respond(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
+        """Send a call, and return the answer with its result, or with the items of a generator.
 
         A call that has not started after `timeout_s` seconds is cancelled. Raises ProblemError.
         """
-        future = items.future
+        items = self._calls.new_items()
+        future = self._send(call, items=items)
         try:
             first = await (
                 items.take_async() if timeout_s is None else asyncio.wait_for(items.take_async(), timeout_s)

@@ -1,4 +1,4 @@
-"""Requests that follow each other on one connection, with and without the shortcut."""
+"""Requests that follow each other on one connection, to a real group."""
 
 import json
 import socket
@@ -51,7 +51,8 @@ def connection():
 def answer(reader):
     status = int(reader.readline().split()[1])
     headers = dict(line.decode().rstrip().split(": ", 1) for line in iter(reader.readline, b"\r\n"))
-    assert headers.pop("date")
+    is_from_parser = status == 400 and headers["content-type"].startswith("text/plain")
+    assert is_from_parser or headers.pop("date")
     return status, headers, reader.read(int(headers.get("content-length", 0)))
 
 
@@ -121,8 +122,10 @@ def test_a_generator_stops_whose_caller_left_before_the_first_item(client):
     eventually(lambda: client.counter(key).value == 1, "the generator is closed")
 
 
-def test_an_idle_connection_is_closed():
+def test_a_function_gets_its_arguments_from_a_client_that_offers_http_2(client):
+    """Java's HttpClient and `curl --http2` send these headers."""
+    client.function(lambda x=0: x, name="with_default")
+    offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"}
     with connection() as (to, reader):
-        to.sendall(request("idle", 1))
-        assert answer(reader)[0] == 200
-        assert reader.read() == b""
+        to.sendall(request(12, path="/functions/with_default", **offer))
+        assert answer(reader)[::2] == (200, b"12")

@@ -28,9 +28,6 @@ class Calls:
 
     kvs: Any = None
 
-    def begin(self, call: Any) -> Any:
-        return call
-
     async def respond(self, call: Any, timeout_s: float | None, accept: str) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import re
 import shutil
@@ -9,7 +10,9 @@ import socket
 import subprocess
 import urllib.request
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -58,6 +61,16 @@ def test_a_function_is_called_through_nginx(behind_nginx: str) -> None:
     )
     with urllib.request.urlopen(request) as response:
         assert json.load(response) == 144
+
+
+def test_a_request_without_a_body_passes_nginx(behind_nginx: str) -> None:
+    """Like `curl -X POST`, it has no Content-Length. The function is called, and misses its argument."""
+    url = urlsplit(behind_nginx)
+    with closing(http.client.HTTPConnection(url.netloc)) as connection:
+        connection.putrequest("POST", f"{url.path}/functions/square")
+        connection.putheader("Authorization", f"Bearer {CONFIG.web.token}")
+        connection.endheaders()
+        assert "missing a required argument" in json.load(connection.getresponse())["detail"]
 
 
 def test_the_page_works_behind_nginx(browser: Browser, behind_nginx: str) -> None:

@@ -1,0 +1,82 @@
+"""The HTTP server's socket, and uvicorn with our options."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import socket
+from typing import Final
+
+import uvicorn
+from starlette.types import ASGIApp
+
+from ray_sched.config import PAGE_PORT
+from ray_sched.errors import ConfigError, PortTakenError
+
+MOST_PAGES: Final = 100
+"""How many ports are tried, if `web.port` is the default one."""
+IDLE_S: Final = 620
+"""Time after which an idle connection is closed. A proxy has to close it first, or its next request may meet
+our close and get status 502. Caddy keeps idle connections for 120 s, Google's load balancers for 600 s."""
+MAX_HEAD_BYTES: Final = 256 * 1024
+"""Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""
+_KEEP_ALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+"""A dead peer is noticed after 30 s. TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE."""
+
+
+def create_server(app: ASGIApp) -> uvicorn.Server:
+    """Return a server for an application. Its `serve` and `run` take the socket from `listening`."""
+    logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
+    config = uvicorn.Config(
+        app,
+        # httptools is faster, but drops the body of a request with an Upgrade header.
+        http="h11",
+        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
+        loop="asyncio",
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        access_log=False,
+        server_header=False,
+        proxy_headers=False,
+        timeout_keep_alive=IDLE_S,
+        timeout_graceful_shutdown=1,
+    )
+    return uvicorn.Server(config)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """False for the two warnings about an ignored Upgrade header, which Java sends with each request."""
+    return not str(record.msg).startswith(("Unsupported upgrade request", "No supported WebSocket library"))
+
+
+def listening(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on this port. Where the default one is taken, for example by the page of
+    another group, it is the next free one. Raises PortTakenError, ConfigError."""
+    for candidate in range(port, port + (MOST_PAGES if port == PAGE_PORT else 1)):
+        # Only with the protocol given does asyncio set TCP_NODELAY; without that, answers take 40 ms.
+        created = socket.socket(proto=socket.IPPROTO_TCP)
+        created.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        _keep_alive(created)
+        try:
+            created.bind((host, candidate))
+            created.listen()  # at once: until then, others can bind the same port
+            return created
+        except OSError as error:
+            created.close()
+            if error.errno == errno.EADDRNOTAVAIL:
+                raise ConfigError(
+                    f"web.host = {host!r} is not allowed; it must be an address of this machine"
+                ) from None
+    raise PortTakenError(
+        f"port {port} (web page) on {host} is taken; stop the process that `ss -ltnp` shows there, or choose "
+        "another port with the setting web.port"
+    )
+
+
+def _keep_alive(listener: socket.socket) -> None:
+    """Turn on TCP keep-alive. Accepted connections inherit it."""
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _KEEP_ALIVE.items():
+        if hasattr(socket, name):
+            listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
