@@ -1,10 +1,14 @@
 from __future__ import annotations
 
+import base64
+import collections
+import datetime
 import json
 import math
 import pickle
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 from typing import IO, Any
 
@@ -90,6 +94,42 @@ def test_arrays_of_original_clients_are_read_and_can_be_changed(sent: dict[str, 
         sent["values"],
     )
     array[...] = 0
+
+
+def recorded(name: str) -> cb.Value:
+    """Return an array as an original client has sent it, with pyarrow 11."""
+    packed = json.loads((Path(__file__).parent / "wire" / "object_arrays.json").read_text())[name]
+    return cb.Value(body=zlib.decompress(base64.b64decode(packed)), type=cb.NUMPY)
+
+
+OBJECTS: dict[str, list[Any]] = {
+    "scalars": [1, "a", 2.5, True, b"x", None],
+    "containers": [{"a": 1}, (1, 2), {3}, [4], [], {}, (), None],
+    "arrays": [np.arange(2), np.array([True]), np.arange(3.0), None],
+    "rows": [[1, "a"], [None, 2]],
+    "empty": [],
+    "large number": [2**70, 1.0, 2.0, None],
+    "time": [datetime.datetime(2020, 1, 1, 1, 1, 1, 5), None],
+    "collections": [
+        collections.OrderedDict(a=1), collections.defaultdict(list, a=[1]), collections.Counter("a"),
+        collections.deque([1]), int, None,
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", OBJECTS)
+def test_arrays_of_objects_of_original_clients_are_read(name: str) -> None:
+    array = from_value(recorded(name))
+    assert array.dtype == object
+    assert repr(array.tolist()) == repr(OBJECTS[name])
+
+
+def test_records_and_matrices_of_original_clients_are_read_but_no_data_frames() -> None:
+    assert from_value(recorded("records")).dtype == np.dtype([("a", "i4"), ("b", "f8")])
+    matrix = from_value(recorded("matrix"))
+    assert (type(matrix), matrix.tolist()) == (np.matrix, [[1, 2]])
+    with pytest.raises(BadMessageError, match=r"DataFrame cannot be read here: send it pickled"):
+        from_value(recorded("data frame"))
 
 
 def test_an_array_that_cannot_be_read_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
