@@ -33,6 +33,9 @@ _own: list[tuple[str, ModuleType, Any]] = []
 _count = -1
 """How many modules there were."""
 _version = 0
+_found: set[str] = set()
+"""The top-level modules that `find` has added."""
+_has_program = True
 
 
 def is_own(name: str) -> bool:
@@ -59,10 +62,11 @@ def find() -> int:
     _count = len(sys.modules)
     loaded = list(sys.modules.items())
     for name, module in loaded:
-        if "." not in name and name not in _checked:
+        if _has_program and "." not in name and name not in _checked:
             _checked.add(name)
             if isinstance(module, ModuleType) and (place := place_of(module)) and not is_installed(place):
                 add(module)
+                _found.add(name)
     before = _own.copy()
     _own[:] = [
         (name, module, getattr(module, "__spec__", None))
@@ -72,6 +76,20 @@ def find() -> int:
     if [id(spec) for *_, spec in _own] != [id(spec) for *_, spec in before]:  # equal specs can be new ones
         _version += 1
     return _version
+
+
+def set_has_program(has_program: bool) -> None:
+    """Say whether a program's modules are in this process.
+
+    An executor has none while it runs functions of original clients. These expect that whatever it can import
+    is pickled by name, so `find` counts no module as the program's own then.
+    """
+    global _count, _has_program
+    if has_program != _has_program:
+        _has_program, _count = has_program, -1
+        forget(_found)
+        _checked.difference_update(_found)
+        _found.clear()
 
 
 def add(module: ModuleType) -> None:

@@ -23,6 +23,7 @@ import cloudpickle
 
 from ray_sched import own_modules
 from ray_sched.errors import OtherPythonError
+from ray_sched.reference import CloudburstReference
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 _CLOUDPICKLE: Final = cloudpickle.Pickler.__module__
@@ -56,11 +57,18 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
     own_modules.find()
     if not by_name:
         try:
-            return cloudpickle.dumps(obj, protocol, on_buffer)  # type: ignore[no-any-return]
+            return dumps_with_code(obj, protocol, on_buffer)
         except Exception:
             if not own_modules.tops():
                 raise
     return dumps_by_name(obj, protocol, on_buffer)[0]
+
+
+def dumps_with_code(obj: Any, protocol: int, on_buffer: OnBuffer | None = None) -> bytes:
+    """Return a pickle that needs none of the program's modules. Raises what pickling the object raises."""
+    file = io.BytesIO()
+    _WithCode(file, protocol, on_buffer).dump(obj)
+    return file.getvalue()
 
 
 def dumps_by_name(
@@ -73,13 +81,23 @@ def dumps_by_name(
     return file.getvalue(), pickler.needs_modules
 
 
-class _ByName(cloudpickle.Pickler):  # type: ignore[misc]
+class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
+    def reducer_override(self, obj: Any) -> Any:
+        # All programs know references by their name, even if the package `cloudburst` is this one's own.
+        if obj is CloudburstReference or not isinstance(obj, (type, FunctionType)):
+            return NotImplemented
+        return super().reducer_override(obj)
+
+
+class _ByName(_WithCode):
     needs_modules = False
 
     def reducer_override(self, obj: Any) -> Any:
         if executors_python and type(obj) is FunctionType and obj in made_by:
             make, argument = made_by[obj]
             return make, (argument,)
+        if obj is CloudburstReference:
+            return NotImplemented
         name = getattr(obj, "__name__" if type(obj) is ModuleType else "__module__", None)
         if name == _CLOUDPICKLE and type(obj) is FunctionType:  # every function needs some of these
             return NotImplemented

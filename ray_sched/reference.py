@@ -5,7 +5,8 @@ Programs of the original Cloudburst pickle a reference by the name of its class,
 this module registers a class of its own under that name, in `sys.modules`. The packages above it are
 registered as namespace packages, so that the real ones are still found if they are added to the path later.
 
-A process that unpickles references has to import this module.
+A process has one such class, whichever program's modules it has loaded, and always pickles it by name. A
+process that unpickles references has to import this module.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ import importlib
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
+from typing import Any
 
-MODULE = "cloudburst.shared.reference"
+PACKAGE = "cloudburst"
+MODULE = f"{PACKAGE}.shared.reference"
 
 
 class CloudburstReference:
@@ -45,19 +48,19 @@ class _Package(ModuleType):
         return list(spec.submodule_search_locations or ()) if spec else []
 
 
-def _installed_or(own: type[CloudburstReference]) -> type[CloudburstReference]:
-    """Return Cloudburst's class, or register `own` under its name and return it."""
+def _module() -> Any:
+    """Return Cloudburst's module, or register an empty one under its name."""
     try:
-        real: type[CloudburstReference] = importlib.import_module(MODULE).CloudburstReference
-    except (ImportError, AttributeError):
-        own.__module__ = MODULE
-        _register(_Package("cloudburst"))
-        _register(_Package("cloudburst.shared"))
-        _register(ModuleType(MODULE, __doc__)).CloudburstReference = own  # type: ignore[attr-defined]
-        return own
-    # The real class requires both arguments.
-    real.__init__.__defaults__ = (True,)  # type: ignore[misc]
-    return real
+        return importlib.import_module(MODULE)
+    except Exception:  # a package with this name may be any code
+        _register(_Package(PACKAGE))
+        _register(_Package(f"{PACKAGE}.shared"))
+        return _register(ModuleType(MODULE, __doc__))
+
+
+def restore() -> None:
+    """Give the class its name again, after another package `cloudburst` has replaced that of the process."""
+    _module().CloudburstReference = CloudburstReference
 
 
 def _register(module: ModuleType) -> ModuleType:
@@ -72,4 +75,6 @@ def _register(module: ModuleType) -> ModuleType:
     return sys.modules[name]
 
 
-CloudburstReference = _installed_or(CloudburstReference)  # type: ignore[misc]
+CloudburstReference.__module__ = MODULE
+CloudburstReference = vars(_module()).setdefault("CloudburstReference", CloudburstReference)  # type: ignore[misc]
+CloudburstReference.__init__.__defaults__ = (True,)  # Cloudburst's class requires both arguments

@@ -11,8 +11,6 @@ import inspect
 from operator import itemgetter
 from typing import Any, Final
 
-import cloudpickle
-
 from ray_sched import pickling
 from ray_sched.client import process_objects, sources
 from ray_sched.client.captured import Captured
@@ -148,7 +146,7 @@ def _pickled_variables(captured: Captured, large: list[Piece] | None) -> list[cb
 
 def _with_code(body: Any, name: str) -> bytes:
     try:
-        return cloudpickle.dumps(body, PROTOCOL)  # type: ignore[no-any-return]
+        return pickling.dumps_with_code(body, PROTOCOL)
     except Exception as error:
         reason = f"function {name!r} needs an executor of ray_sched: its code cannot be pickled: {error}"
 
@@ -156,4 +154,4 @@ def _with_code(body: Any, name: str) -> bytes:
         raise RuntimeError(reason)
 
     unavailable.__module__, unavailable.__name__ = "__main__", UNAVAILABLE
-    return cloudpickle.dumps(unavailable, PROTOCOL)  # type: ignore[no-any-return]
+    return pickling.dumps_with_code(unavailable, PROTOCOL)

@@ -24,7 +24,7 @@ from types import CodeType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from ray_sched import own_modules, unpickling
+from ray_sched import own_modules, reference, unpickling
 from ray_sched.client import sources
 from ray_sched.client.sources import MANIFEST, Manifest, Sources
 from ray_sched.values import loads_pickle
@@ -73,6 +73,7 @@ class Programs:
         self._path = sys.path.copy()
         sys.meta_path.insert(0, self)  # type: ignore[arg-type]
         sources.given = Sources("", b"")
+        own_modules.set_has_program(False)
 
     def of(self, value: cb.Value) -> Program | None:
         """Return the program of a function. Raises what `fetch` raises, and OSError if the disk is full."""
@@ -142,6 +143,7 @@ class Programs:
         sys.path[:] = self._path
         unpickling.program_modules = frozenset()
         sources.given = Sources("", b"")
+        own_modules.set_has_program(program is not None)
         if program is None:
             return
         self._hidden = _take(program.tops)
@@ -151,6 +153,8 @@ class Programs:
         unpickling.program_modules = program.tops
         sources.given = program.files
         sys.path[:] = [str(program.folder), *self._with_packages(program.manifest)]
+        if reference.PACKAGE in program.tops:
+            reference.restore()
 
     def _with_packages(self, manifest: Manifest) -> list[str]:
         """Return where to look for packages: also where the program does, if this machine has these

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from ray_sched import own_modules
 from tests.executor.bench import Bench
 
 _ips = itertools.cycle(f"127.0.3.{number}" for number in range(1, 100))
@@ -16,3 +17,4 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
     """A bench without executors, on an address of its own."""
     with Bench(next(_ips), tmp_path) as bench:
         yield bench
+    own_modules.set_has_program(True)  # an executor may have owned this process

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.programs.conftest import Program
+from tests.test_reference import REAL_MODULES
 
 CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
 
@@ -225,3 +228,34 @@ print(both.options(key="dag-1")(5).result())
     assert ran.startswith("2\n11\n(15, ")
     program.write({"main.py": "# A comment.\n" + CONNECT + main})
     assert program.run() == ran
+
+
+@pytest.mark.parametrize(
+    ("files", "path"),
+    [
+        ({"cloudburst/.empty": ""}, ""),
+        ({"cloudburst/__init__.py": "", "cloudburst/notes.py": ""}, ""),
+        ({"cloudburst.py": ""}, ""),
+        ({f"checkout/cloudburst/{name}": source for name, source in REAL_MODULES.items()}, "checkout"),
+    ],
+    ids=["empty folder", "package", "module", "checkout"],
+)
+def test_references_beside_a_package_named_cloudburst(
+    program: Program, files: dict[str, str], path: str
+) -> None:
+    program.write({
+        **files,
+        "main.py": CONNECT + """
+import pickle
+from ray_sched import CloudburstReference
+from ray_sched.values import to_value
+
+client.put("beside cloudburst", -41)
+reference = CloudburstReference("beside cloudburst")
+print(client.submit(abs, reference).result(), client.submit(len, client.share([1, 2])).result())
+print(type(client.submit(lambda: CloudburstReference("made")).result()) is CloudburstReference)
+print(client.register(lambda library, *both: sum(both), "beside")((reference, 1)).get())
+print(to_value([reference]).body == pickle.dumps([reference], 4))  # as original executors need it
+""",
+    })  # fmt: skip
+    assert program.run(**{"PYTHONPATH": path} if path else {}) == "41 2\nTrue\n-40\nTrue\n"
