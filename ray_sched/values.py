@@ -207,11 +207,17 @@ def forms_of(obj: Any) -> list[bytes]:
 
     Original executors compare these bytes. Raises what pickling the object raises.
     """
-    own = to_value(obj)
-    if own.type == cb.STRING:
-        return [own.SerializeToString()]
-    original = obj if type(obj) is bytes else pickling.dumps(obj, 5)
-    return [own.SerializeToString(), cb.Value(body=original).SerializeToString()]
+    return [*dict.fromkeys((dumps(obj), dumps_as_original(obj)))]
+
+
+def dumps_as_original(obj: Any) -> bytes:
+    """As `dumps`, but with the bytes that original programs write on Python 3.8 or later.
+
+    They pickle with protocol 5, and do not pickle bytes. Raises what pickling the object raises.
+    """
+    if type(obj) is str:
+        return dumps(obj)
+    return cb.Value(body=obj if type(obj) is bytes else pickling.dumps(obj, 5)).SerializeToString()
 
 
 def error_value(text: str, code: cb.CloudburstError) -> tuple[str, bytes]:

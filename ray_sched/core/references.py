@@ -20,7 +20,7 @@ work."""
 
 _MARKER: Final = b"CloudburstReference"
 _CONTAINER_ENDS: Final = (b"a.", b"e.", b"s.", b"u.")
-"""How the pickles of lists and dictionaries end. Executors do not look for references in them."""
+"""How the pickles of lists and dictionaries end. References in them do not count for placing a call."""
 # What pickle and cloudpickle write for a reference. To read its opcodes takes ten times as long.
 _REFERENCE: Final = re.compile(
     rb"\x80[\x04\x05]\x95.{8}\x8c\x1bcloudburst\.shared\.reference\x94\x8c\x13CloudburstReference\x94\x93\x94"

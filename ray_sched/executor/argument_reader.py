@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
@@ -23,6 +23,7 @@ from ray_sched.errors import ExecutionError, RaySchedError
 from ray_sched.executor.calling import (
     Failed,
     StoppedError,
+    arguments_for_next,
     spread,
 )
 from ray_sched.executor.dependencies import Dependencies
@@ -94,8 +95,8 @@ class ArgumentReader:
             if any([value.shared for value in values]) and request.origin:
                 with contextlib.suppress(RaySchedError):
                     self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)
-            if isinstance(request, DagRequest):
-                arguments += request.given
+            if isinstance(request, DagRequest) and request.given:
+                arguments += arguments_for_next(request.given[0], spreads)
         except BaseException as error:
             return Failed(error)
         return arguments
@@ -118,21 +119,30 @@ class ArgumentReader:
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 
-    def resolve(self, prepared: list[list[Any] | Failed], run: Run, dependencies: list[Dependencies]) -> None:
-        """Replace references by the values of their keys. Those to one key get the same object."""
+    def resolve(
+        self,
+        prepared: list[list[Any] | Failed],
+        run: Run,
+        dependencies: list[Dependencies],
+        is_original: bool,
+    ) -> None:
+        """Replace references by the values of their keys. Those to one key get the same object.
+
+        A function of an original client also gets the values of references that are items of a list.
+        """
+        in_lists = is_original and not run.batched
+        wanted = [[] if isinstance(each, Failed) else references_in(each, in_lists) for each in prepared]
         keys: dict[str, bool] = {}
-        for arguments in prepared:
-            for each in () if isinstance(arguments, Failed) else arguments:
-                if isinstance(each, CloudburstReference):
-                    keys[each.key] = each.deserialize and keys.get(each.key, True)
+        for references in wanted:
+            for each in references:
+                keys[each.key] = each.deserialize and keys.get(each.key, True)
         if not keys:
             return
         found = self._cache.get_many(keys)
         self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
-        for index, arguments in enumerate(prepared):
+        for index, (arguments, references) in enumerate(zip(prepared, wanted, strict=True)):
             if isinstance(arguments, Failed):
                 continue
-            references = [each for each in arguments if isinstance(each, CloudburstReference)]
             try:
                 if missing := [each.key for each in references if found[each.key] is None]:
                     if any(key.startswith(SHARED_VALUES) for key in missing):
@@ -140,25 +150,50 @@ class ArgumentReader:
                     self._missing_keys.check(run.requests[index], missing)
                     raise KeysMissingError(missing)
                 values: dict[tuple[str, bool], Any] = {}
-                for position, argument in enumerate(arguments):
-                    if isinstance(argument, CloudburstReference):
-                        place, lattice = (argument.key, argument.deserialize), found[argument.key]
-                        if place not in values:
-                            assert lattice is not None
-                            values[place] = self._referenced(argument, lattice)
-                            dependencies[index].read(argument.key, clock_of(lattice))
-                        arguments[position] = values[place]
+                for each in references:
+                    place, lattice = (each.key, each.deserialize), found[each.key]
+                    if place not in values:
+                        assert lattice is not None
+                        values[place] = self._referenced(each, lattice, is_original)
+                        dependencies[index].read(each.key, clock_of(lattice))
+                prepared[index] = _replaced(arguments, values, in_lists)
             except BaseException as error:
                 prepared[index] = Failed(error)
 
-    def _referenced(self, reference: CloudburstReference, lattice: Lattice | CachedValue) -> Any:
+    def _referenced(
+        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_original: bool
+    ) -> Any:
         """Return the value that a reference stands for. Raises ExecutionError if it is a failed call's."""
         key = reference.key
         with self._unlocked:
-            value = revealed(lattice, reference.deserialize)
+            value = revealed(lattice, reference.deserialize, is_original)
             if reference.deserialize:
                 self._cache.keep(key, lattice, value)
         error = as_error(value)
         if error is not None:
             raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
         return value
+
+
+def references_in(arguments: Sequence[Any], in_lists: bool) -> list[CloudburstReference]:
+    """Return the arguments that are references; with `in_lists`, also those in arguments that are lists."""
+    references = []
+    for argument in arguments:
+        if isinstance(argument, CloudburstReference):
+            references.append(argument)
+        elif in_lists and type(argument) is list and CloudburstReference in map(type, argument):
+            references += references_in(argument, False)
+    return references
+
+
+def _replaced(arguments: list[Any], values: Mapping[tuple[str, bool], Any], in_lists: bool) -> list[Any]:
+    """Return the arguments with values in place of what `references_in` finds."""
+    replaced = []
+    for argument in arguments:
+        if isinstance(argument, CloudburstReference):
+            replaced.append(values[argument.key, argument.deserialize])
+        elif in_lists and type(argument) is list and CloudburstReference in map(type, argument):
+            replaced.append(_replaced(argument, values, False))
+        else:
+            replaced.append(argument)
+    return replaced

@@ -93,10 +93,7 @@ def call_several(
     if getattr(function, "is_async", False):
         return results, errors, None
     if not is_plain(function):
-        items = [
-            tuple(part for each in item for part in (each if type(each) is tuple else (each,)))
-            for item in items
-        ]
+        items = [*map(_flat, items)]
     began, run_s, kind = time.monotonic(), 0.0, None
     for item in items:
         try:
@@ -162,9 +159,15 @@ def unwrapped(result: Any) -> Any:
     return result.result if isinstance(result, WholeTuple) else result
 
 
-def arguments_for_next(result: Any) -> tuple[Any, ...]:
-    """Return the arguments that the next function gets."""
-    return result if type(result) is tuple else (unwrapped(result),)
+def arguments_for_next(result: Any, spreads: bool = False) -> tuple[Any, ...]:
+    """Return the arguments that the next function gets. With `spreads`, `spread` is applied to them."""
+    if type(result) is not tuple:
+        return (unwrapped(result),)
+    return _flat(result) if spreads else result
+
+
+def _flat(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(item for each in arguments for item in (each if type(each) is tuple else (each,)))
 
 
 def pickled(convert: Callable[[Any], T], result: Any) -> T:

@@ -2,7 +2,8 @@
 
 A function is stored at the key `funcs/<name>`, as a serialized `Value` or as a bare pickle. It is a callable,
 or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method `run`.
-This object keeps its state from call to call. What other functions carry does not: see `fresh_functions.py`.
+This object keeps its state from call to call. So does a function of an original client. What other functions
+carry does not: see `fresh_functions.py`.
 """
 
 from __future__ import annotations
@@ -54,6 +55,8 @@ class _Loaded:
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
+    is_original: bool = False
+    """Whether an original client has registered it."""
 
 
 class Functions:
@@ -123,6 +126,11 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_usual and loaded.code >= code
 
+    def is_original(self, name: str) -> bool:
+        """Return whether a function is loaded, and an original client has registered it."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded is not None and loaded.is_original
+
     def _remove_oldest(self) -> None:
         size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
@@ -137,10 +145,14 @@ class Functions:
         """Load the current version of the function, and keep it until `unpin`.
 
         While another function runs (`is_busy`), one of another program, or with other values of variables, is
-        not loaded before it is called.
+        not loaded before it is called. A function of an original client keeps its state if it has not
+        changed.
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
-        self._pinned[name] = self._load(name, is_busy)
+        loaded = self._pinned.get(name) or self._others.get(name)
+        if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
+            loaded = self._load(name, is_busy)
+        self._pinned[name] = loaded
         self._others.pop(name, None)
 
     def unpin(self, name: str) -> None:
@@ -153,11 +165,13 @@ class Functions:
 
     def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
         """Load a function that was registered again. If its body is the same, keep it with its state."""
-        if loaded is not None and loaded.call is not None:
-            lattice = self._read(PREFIX + name)
-            if lattice is not None and payload_of(lattice) == loaded.body:
-                return replace(loaded, code=code)
-        return replace(self._load(name, is_busy=False), code=code)
+        if loaded is None or loaded.call is None or not self._is_current(name, loaded):
+            loaded = self._load(name, is_busy=False)
+        return replace(loaded, code=code)
+
+    def _is_current(self, name: str, loaded: _Loaded) -> bool:
+        lattice = self._read(PREFIX + name)
+        return lattice is not None and payload_of(lattice) == loaded.body
 
     def reload(self, name: str, *, is_busy: bool = False) -> None:
         """Load a function again that has changed. The old version stays if that fails.
@@ -188,7 +202,7 @@ class Functions:
                     return _Loaded(body, None, program, library=library)
                 programs.enter(program, {})
             self.loading_since = time.monotonic()
-            call = self._made(value, program, library)
+            call = self._made(value, program, library, is_original)
             if program is not None:  # the program's objects are compared without reading their bytes
                 variables = {name: program.variables[name] for name in variables.keys() & program.variables}
             return _Loaded(
@@ -200,6 +214,7 @@ class Functions:
                 variables,
                 value.data_bytes,
                 not hasattr(call, "is_async"),
+                is_original,
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
@@ -210,7 +225,9 @@ class Functions:
         finally:
             self.loading_since = None
 
-    def _made(self, value: cb.Value, program: Program | None, library: object) -> Callable[..., Any]:
+    def _made(
+        self, value: cb.Value, program: Program | None, library: object, keeps_state: bool
+    ) -> Callable[..., Any]:
         made = self._object_in(value, program)
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
             cls, args = made
@@ -219,13 +236,15 @@ class Functions:
             return method
         if not callable(made):
             raise BadMessageError(f"it is not a function but a {type(made).__name__}")
+        function: Callable[..., Any] = made
+        if keeps_state:
+            return function
         names = made.__code__.co_freevars if is_plain(made) and isinstance(made, FunctionType) else ()
         if "function" not in names:
             return fresh(made)
         # The client has put its function into another one: see `plain`.
         cell = (made.__closure__ or ())[names.index("function")]
         made.function = cell.cell_contents = fresh(cell.cell_contents)
-        function: Callable[..., Any] = made
         return function
 
     def _object_in(self, value: cb.Value, program: Program | None) -> Any:

@@ -171,7 +171,7 @@ class Runner:
             next_function, now = first.following[0], time.monotonic()
             self._history.request(first, "{} is done, and {} follows", next_function)
             self._log_run(first, now - began)
-            first, began = first.follow(arguments_for_next(results[0])), now
+            first, began = first.follow((results[0],)), now
             requests = (first,)
             on_next(next_function)
             results = self._results(Run(next_function, requests, False), dependencies)
@@ -233,7 +233,7 @@ class Runner:
                 raise KeysMissingError(())
             spreads = not run.batched and not is_plain(function)
             prepared = [self._arguments.read(request, spreads) for request in run.requests]
-            self._arguments.resolve(prepared, run, dependencies)
+            self._arguments.resolve(prepared, run, dependencies, self._functions.is_original(name))
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
         good = [arguments for arguments in prepared if not isinstance(arguments, Failed)]
@@ -392,8 +392,9 @@ class Runner:
         ):
             return
         if isinstance(result, set) and not to.reply_to and not as_json:  # original clients expect this
+            is_original = self._functions.is_original(request.function)
             with self._unlocked:
-                as_set = set_lattice(result)
+                as_set = set_lattice(result, is_original)
         self._answers.result(to, value, dependencies, request.entry, request.is_temporary, as_set)
 
     def _keep(self, request: Request, value: bytes, result: Any) -> None:

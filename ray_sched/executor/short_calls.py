@@ -18,6 +18,7 @@ from ray_sched.core.executing.load import REPORT_S
 from ray_sched.core.programs import program_of
 from ray_sched.core.references import may_refer
 from ray_sched.executor.answers import LONG_CALL_S
+from ray_sched.executor.argument_reader import references_in
 from ray_sched.executor.calling import (
     UNFINISHED,
     Failed,
@@ -30,7 +31,6 @@ from ray_sched.executor.calling import (
 from ray_sched.executor.dependencies import Dependencies
 from ray_sched.executor.parts import Parts
 from ray_sched.executor.running import RunningFunction, RunningFunctions
-from ray_sched.reference import CloudburstReference
 from ray_sched.values import dumps_small, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -170,15 +170,17 @@ class ShortCalls:
     def _run_chain(
         self, caller: nesting.Caller, function: RunningFunction, values: list[cb.Value], as_json: bool
     ) -> None:
-        parts, name, request, arguments = self._parts, function.function, caller.request, None
-        started, before = function.began, []
+        parts, name, request, result = self._parts, function.function, caller.request, None
+        started, before = function.began, list[tuple[str, float, float, str]]()
         parts.history.note(started, request.names, "{} runs", name)
         while True:
             try:
                 loaded = parts.functions.get(name)
                 library = parts.functions.library_of(name)
                 with parts.unlocked:
-                    if arguments is None:
+                    if before:
+                        arguments = [*arguments_for_next(result, not is_plain(loaded))]
+                    else:
                         arguments = [*map(from_value, values)]
                         if not is_plain(loaded):
                             arguments = spread(arguments, values)
@@ -192,9 +194,10 @@ class ShortCalls:
             if not request.following or type(result) is Failed:
                 break
             before.append((name, function.began, now, request.shown))
-            arguments = [*arguments_for_next(result)]
-            if CloudburstReference in map(type, arguments):  # the runner reads it for the next function
-                parts.queue.put_back(rest := request.follow(tuple(arguments)))
+            if references_in(
+                arguments_for_next(result, True), parts.functions.is_original(request.following[0])
+            ):
+                parts.queue.put_back(rest := request.follow((result,)))  # the runner reads their keys
                 self._note_chain(rest, before)
                 return
             request = request.follow(())

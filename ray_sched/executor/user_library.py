@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import importlib
 import pickle
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Final
 
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.request_builders import check_name
@@ -14,11 +16,13 @@ from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchEr
 from ray_sched.executor.lattice_values import revealed
 from ray_sched.executor.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
-from ray_sched.values import PROTOCOL, dumps
+from ray_sched.kvs.lattices import parse_lattice
+from ray_sched.values import PROTOCOL, dumps, dumps_as_original
 from ray_sched.wire.ports import Layout, tcp
 
 Address = tuple[str, int]
 """An executor thread: its IP and thread id."""
+_NOT_GIVEN: Final[Any] = object()
 
 
 class UserLibrary:
@@ -29,6 +33,8 @@ class UserLibrary:
         inbox: The messages that have arrived.
         receive: Moves the messages from the socket to the inbox.
     """
+
+    _is_original = False
 
     def __init__(
         self,
@@ -41,7 +47,9 @@ class UserLibrary:
         inbox: deque[bytes],
         receive: Callable[[], None] = lambda: None,
     ) -> None:
-        self._id = (ip, tid)
+        self.executor_ip = ip
+        self.executor_tid = tid
+        self.anna_client = AnnaClient(kvs)
         self._layout = layout
         self._kvs = kvs
         self._cache = cache
@@ -58,17 +66,25 @@ class UserLibrary:
         Without `deserialize`, values are the stored bytes. Raises TimedOutError or KvsError if the store does
         not answer, and BadMessageError if a value does not load.
         """
-        keys = [check_name("a key", key) for key in (ref if isinstance(ref, list) else [ref])]
         values: dict[str, Any] = {}
-        for key, lattice in self._cache.get_many(dict.fromkeys(keys, deserialize)).items():
-            values[key] = None if lattice is None else revealed(lattice, deserialize)
+        for key, lattice in self._cache.get_many(dict.fromkeys(_keys_in(ref), deserialize)).items():
+            values[key] = None if lattice is None else revealed(lattice, deserialize, self._is_original)
             if deserialize:
                 self._cache.keep(key, lattice, values[key])
         return values if isinstance(ref, list) else values[ref]
 
-    def put(self, key: str, value: Any) -> bool:
-        """Store a value, and return True. Raises as `get` does, and what pickling the value raises."""
-        self._kvs.put_bytes(check_name("a key", key), dumps(value))
+    def put(self, key: str = _NOT_GIVEN, value: Any = _NOT_GIVEN, *, ref: str = _NOT_GIVEN) -> Any:
+        """Store a value, and return True; in a function of an original client, `{key: True}`.
+
+        `ref` is the original name of `key`. Raises as `get` does, what pickling the value raises, and
+        LatticeMismatchError if the key holds a counter or a set.
+        """
+        if value is _NOT_GIVEN or (key is _NOT_GIVEN) == (ref is _NOT_GIVEN):
+            raise TypeError("put takes one key and a value: put(key, value)")
+        return self._put(check_name("a key", ref if key is _NOT_GIVEN else key), value)
+
+    def _put(self, key: str, value: Any) -> Any:
+        self._kvs.put_bytes(key, dumps(value))
         return True
 
     def read(self, key: str) -> Any:
@@ -90,7 +106,7 @@ class UserLibrary:
 
     def getid(self) -> Address:
         """Return this executor's IP address and thread id."""
-        return self._id
+        return self.executor_ip, self.executor_tid
 
     def send(self, dest: Address, bytestr: bytes) -> None:
         """Send a message to the function that runs on another executor, without waiting.
@@ -102,7 +118,7 @@ class UserLibrary:
                 f"{dest!r} is not the address of an executor: give (ip, thread id), as `getid` returns it"
             )
         ip, tid = dest
-        message = pickle.dumps((self._id, bytestr), protocol=PROTOCOL)
+        message = pickle.dumps((self.getid(), bytestr), protocol=PROTOCOL)
         self._send(tcp(ip, self._layout.port(self._layout.user_message, int(tid))), message)
 
     def recv(self) -> list[tuple[Address, bytes]]:
@@ -123,22 +139,69 @@ class UserLibrary:
                 raise BadMessageError(f"{len(raw)} bytes are not a user message: {error}") from error
             messages.append(((ip, tid), content))
 
+    def close(self) -> None:
+        """Drop the messages that have arrived. The library stays usable."""
+        self._receive()
+        self._inbox.clear()
+
 
 class OriginalLibrary(UserLibrary):
     """What functions get that original clients have registered. The sets that they put at one key unite."""
 
-    def __init__(self, library: UserLibrary) -> None:
-        vars(self).update(vars(library))
+    _is_original = True
 
-    def put(self, key: str, value: Any) -> bool:
-        """As `UserLibrary.put`. Also raises LatticeMismatchError if the key holds a set, and `value` is
-        none."""
+    def __init__(self, library: UserLibrary) -> None:
+        self.__dict__ = library.__dict__
+
+    def _put(self, key: str, value: Any) -> Any:
         if not isinstance(value, set):
-            return super().put(key, value)
+            # Empty bytes are pickled, because an empty value stands for a deleted key.
+            self._kvs.put_bytes(key, dumps_as_original(value) or dumps(value))
+            return {key: True}
         try:
-            self._kvs.put(check_name("a key", key), set_lattice(value))
+            self._kvs.put(key, set_lattice(value, as_original=True))
         except LatticeMismatchError:  # the key holds a plain value, perhaps a set of one of our clients
             held = self.get(key)
             members = held | value if isinstance(held, (set, frozenset)) else value
-            self._kvs.put_many({key: set_lattice(members)}, replaces=True)
-        return True
+            self._kvs.put_many({key: set_lattice(members, as_original=True)}, replaces=True)
+        return {key: True}
+
+
+class AnnaClient:
+    """Reads and writes the lattices of Anna's Python package `anna`, as its client does."""
+
+    def __init__(self, kvs: KvsClient) -> None:
+        self._kvs = kvs
+
+    def get(self, keys: str | list[str]) -> dict[str, Any]:
+        """Return the lattice of each key, or None. Raises as `UserLibrary.get` does, and ImportError."""
+        try:
+            anna = importlib.import_module("anna.base_client").BaseAnnaClient
+        except ImportError as error:
+            raise ImportError(
+                f"anna_client.get needs Anna's Python package ({error}): install it where the executors run, "
+                "or use the library's `get`"
+            ) from error
+        found: dict[str, Any] = dict(self._kvs.get_many(_keys_in(keys)))
+        for key, lattice in found.items():
+            if lattice is not None:  # the package has no public way from a message to a lattice
+                message = SimpleNamespace(lattice_type=lattice.type, payload=lattice.serialize())
+                found[key] = anna._deserialize(None, message)
+        return found
+
+    def put(self, keys: str | list[str], values: Any) -> dict[str, bool]:
+        """Merge a lattice into the value of each key. Raises as `UserLibrary.put` does."""
+        lattices = {}
+        for key, value in zip(_keys_in(keys), values if isinstance(values, list) else [values], strict=False):
+            if not hasattr(value, "serialize"):
+                raise BadMessageError(
+                    f"a {type(value).__name__} is not a lattice of Anna: store it with the library's `put`"
+                )
+            message, lattice_type = value.serialize()
+            lattices[key] = parse_lattice(lattice_type, message.SerializeToString())
+        self._kvs.put_many(lattices)
+        return dict.fromkeys(lattices, True)
+
+
+def _keys_in(keys: str | list[str]) -> list[str]:
+    return [check_name("a key", key) for key in (keys if isinstance(keys, list) else [keys])]

@@ -85,8 +85,12 @@ class Bench:
     # --- what clients and the scheduler send ---
 
     def register(self, name: str, function: Any) -> None:
-        """Store a function as a client's `Function.body`: a serialized Value."""
+        """Store a function as an original client's `Function.body`: a serialized Value."""
         self.kvs.put_bytes(f"funcs/{name}", dumps(function))
+
+    def register_ours(self, name: str, function: Any) -> None:
+        """Store a function as our client does, for executors that do not own their process."""
+        self.kvs.put_bytes(f"funcs/{name}", dumps(function) + cb.Value(sources=b"files").SerializeToString())
 
     def register_bare(self, name: str, function: Any) -> None:
         """Store a function as its bare cloudpickle."""

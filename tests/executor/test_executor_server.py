@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import numpy as np
 import pytest
 
@@ -211,7 +210,7 @@ def test_references_are_replaced_by_their_values(bench: Bench) -> None:
         (CloudburstReference("raw", False), 7),
         [CloudburstReference("a", True)],
     )
-    assert bench.result(key) == [1, "b", b"\x08\x01 raw", 7, [CloudburstReference("a", True)]]
+    assert bench.result(key) == [1, "b", b"\x08\x01 raw", 7, [1]]
 
 
 def test_a_reference_to_a_failed_call_fails_with_its_error(bench: Bench) -> None:
@@ -265,7 +264,7 @@ def test_a_call_waits_for_the_keys_of_its_arguments_while_others_run(bench: Benc
     executor = bench.start()
     waiting = bench.call("same", CloudburstReference("a"), CloudburstReference("b"), 3)
     chained = bench.call_dag(chain("put", "same"), {"put": 0, "same": 0}, "a")
-    assert bench.result(chained) == [True]
+    assert bench.result(chained) == [{"a": True}]
     eventually(lambda: executor.status()["waiting"] == 1)
     assert executor.idle_s == 0.0
     bench.call("put", "b")
@@ -343,8 +342,7 @@ def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
         library.put(key, {2})
         return library.get(key) == {2}
 
-    value = cb.Value(body=cloudpickle.dumps(replace), sources=b"an archive")
-    bench.kvs.put_bytes("funcs/replace", value.SerializeToString())
+    bench.register_ours("replace", replace)
     bench.start()
     assert bench.result(bench.call("replace", "k")) is True
 
@@ -354,8 +352,9 @@ def test_original_clients_get_sets_as_set_lattices(bench: Bench) -> None:
     bench.start()
     bench.kvs.put_bytes("out", dumps(error_value("lost", cb.EXECUTION_ERROR)))
     bench.call_dag(chain("set"), {"set": 0}, 1, 2, output_key="out")
+    members = frozenset(cb.Value(body=pickle.dumps(number, 5)).SerializeToString() for number in (1, 2))
     for key in ("out", bench.call("set", 1, 2)):
-        eventually(lambda key=key: bench.kvs.get(key) == SetLattice(frozenset([dumps(1), dumps(2)])))
+        eventually(lambda key=key: bench.kvs.get(key) == SetLattice(members))
     ours = cb.FunctionCall(name="set", id="id", response_key="ours", reply_to=f"tcp://{bench.ip}:9001")
     bench.push(ports.CLASSIC.call, ours.SerializeToString())
     assert bench.result("ours") == set()

@@ -172,8 +172,8 @@ def test_global_variables_stay() -> None:
 
 def test_items_of_one_message_do_not_see_each_other_either(bench: Bench) -> None:
     functions = Functions(bench.kvs.get, None)
-    bench.register("add", plain(Counter().add))
-    bench.register("with a library", lambda library, seen=[]: add_to(seen))
+    bench.register_ours("add", plain(Counter().add))
+    bench.register_ours("with a library", lambda library, seen=[]: add_to(seen))
     assert [functions.get("add")(None, 2) for _ in range(3)] == [2, 2, 2]
     assert call_several(functions.get("add"), None, [(1,), (2,), (3,)], 9.0)[0] == [1, 2, 3]
     assert [functions.get("with a library")(None) for _ in range(3)] == [1, 1, 1]

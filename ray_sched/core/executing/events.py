@@ -195,7 +195,7 @@ class DagRequest:
     following: tuple[str, ...] = ()
     """In a whole chain: the functions that are next."""
     given: tuple[Any, ...] = ()
-    """In a whole chain: the result of the previous function, as objects."""
+    """In a whole chain: the result of the previous function, as the only item."""
     is_long: bool = False
     """As in `CallRequest`, and so are the next fields."""
     missed_at: float = 0.0
