@@ -154,7 +154,7 @@ class CatalogStore:
     def store_dag(self, dag: cb.Dag) -> None:
         with self._erase_lock:
             self._unerased.pop(dag.name, None)
-        # After a read, the client writes with a higher timestamp than the stored one.
+        # After a read, the client writes with a timestamp that is not below the stored one.
         stored = self._kvs.get(dag.name)
         try:
             self._kvs.put_bytes(dag.name, dag.SerializeToString())

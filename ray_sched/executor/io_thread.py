@@ -23,7 +23,7 @@ from ray_sched.executor.parts import LINGER_MS, FunctionsChanged, Parts
 from ray_sched.executor.run_thread import RunThread
 from ray_sched.executor.time_limits import TimeLimits
 from ray_sched.kvs.lattices import LWW
-from ray_sched.shared_files import remove_spare
+from ray_sched.shared_files import LARGE_BYTES, remove_spare
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 
@@ -143,7 +143,7 @@ class IoThread:
                     continue
                 if parts.functions.is_stale(names[key], payload_of(lattice)):
                     changed.append(names[key])
-                else:
+                elif len(payload_of(lattice)) >= LARGE_BYTES:  # small values may share a timestamp
                     known[key] = timestamp
             self._timestamps = known
             if changed:

@@ -153,7 +153,6 @@ class Parts:
             timeout_s=config.kvs.timeout_s,
             retries=constants.kvs_retries,
             routing_ports=config.kvs.routing_ports,
-            tid=tid % 10,  # more digits would make the scale of timestamps finer
             keys=keys,
         )
         self._authenticator = Authenticator(self._context, keys)
@@ -257,7 +256,7 @@ class Parts:
             reports=self.reports,
             cancelled=self.arrivals.cancelled,
             layout=config.ports,
-            scheduler_ips=config.scheduler_ips,
+            scheduler_ips=sorted(config.scheduler_ips, key=lambda ip: ip != config.address),
             max_message_bytes=config.scheduler.max_message_bytes,
             missing_keys=MissingKeys(
                 self.kvs, self.arrivals.cancelled, self._resume, self.stopping, executor.reference_timeout_s

@@ -28,9 +28,12 @@ from ray_sched.errors import FunctionNotFoundError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.timestamps import timestamp_of
 from ray_sched.wire.datagrams import address_path
 
 SMALL_BYTES: Final = 1 << 12
+SETTLED_S: Final = 1.0
+"""No write with a timestamp arrives later than this after it."""
 MAX_KEYS: Final = 10_000
 """Keys whose change counters each process remembers."""
 MAX_PREPARED: Final = 8
@@ -111,7 +114,7 @@ class ValueCache:
         counts = {key: self._changes.count(key) for key in wanted}
         for key, lattice in self._kvs.get_many(wanted, timestamps).items():
             value = known.get(key)
-            if value is not None and isinstance(lattice, LWW) and lattice.timestamp == value.timestamp:
+            if value is not None and self._is_same(key, value, lattice):
                 self._current[key] = counts[key], value.timestamp
                 with contextlib.suppress(FileNotFoundError):
                     os.utime(self._path(key))  # for `_is_fresh`
@@ -253,6 +256,18 @@ class ValueCache:
             return value
         except (OSError, ValueError):
             return None
+
+    def _is_same(self, key: str, cached: CachedValue, read: Lattice | None) -> bool:
+        """Return whether the store still has the cached value."""
+        if not isinstance(read, LWW) or read.timestamp != cached.timestamp:
+            return False
+        if not read.value:  # our store says so
+            return True
+        # In an Anna, a value that was read right after its write may have a successor with its timestamp.
+        try:
+            return timestamp_of(os.stat(self._path(key)).st_mtime - SETTLED_S) > read.timestamp
+        except FileNotFoundError:
+            return False
 
     def _is_fresh(self, key: str, timestamp: int) -> bool:
         """Return whether the cached value with this timestamp may be used without asking the store."""

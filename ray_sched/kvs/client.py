@@ -35,6 +35,7 @@ from ray_sched.wire.ports import (
     KVS_CLIENT_OFFSETS,
     KVS_CLIENT_RESPONSE,
     MAX_VALUE_BYTES,
+    MGMT_PORTS,
 )
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
 from ray_sched.wire.sockets import PushSockets, bind_pull, is_taken, receive_batch
@@ -45,8 +46,12 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Future = concurrent.futures.Future
 
-FIRST_OFFSET: Final = 20
-"""Lower offsets are left to original programs, which use their thread id."""
+OFFSETS: Final = [
+    offset
+    for offset in reversed(range(20, KVS_CLIENT_OFFSETS))
+    if KVS_CLIENT_ADDRESS + offset not in MGMT_PORTS
+]
+"""From the highest down, because original clients need their thread id plus 10."""
 MAX_SERVER_SOCKETS: Final = 256
 MAX_OPERATIONS: Final = 100_000
 """How many operations may be in flight."""
@@ -62,10 +67,9 @@ class Relay(Protocol):
 class KvsClient:
     """Reads and writes keys of a key-value store.
 
-    Answers arrive at `local_ip`, on ports 6460 + offset and 6760 + offset, with the first offset that has
+    Answers arrive at `local_ip`, on ports 6460 + offset and 6760 + offset, with the highest offset that has
     two free ports; if there is none, on any free ports. With a `relay`, it receives them. Each request is
-    tried `retries` + 1 times, for `timeout_s` each. An Anna in cluster mode has 4 `routing_ports`. `tid` is
-    the thread id in timestamps.
+    tried `retries` + 1 times, for `timeout_s` each. An Anna in cluster mode has 4 `routing_ports`.
 
     The constructor raises ConfigError if `local_ip` is not an address of this machine.
     Methods that read or write raise TimedOutError, LatticeMismatchError if the key holds another lattice
@@ -83,12 +87,11 @@ class KvsClient:
         timeout_s: float = 3.0,
         retries: int = 2,
         routing_ports: int = 1,
-        tid: int = 0,
         keys: Keys | None = None,
         relay: Relay | None = None,
     ) -> None:
         self._timeout_s = timeout_s
-        self._timestamps = Timestamps(tid)
+        self._timestamps = Timestamps()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._keys = keys
         self._authenticator = Authenticator(self._context, keys)
@@ -394,7 +397,7 @@ def _bind(
             admits=FROM_GROUP,
         )
 
-    for offset in range(FIRST_OFFSET, KVS_CLIENT_OFFSETS):
+    for offset in OFFSETS:
         if is_taken(ip, KVS_CLIENT_RESPONSE + offset):
             continue
         try:

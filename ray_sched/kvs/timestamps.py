@@ -1,8 +1,8 @@
 """Timestamps of last-writer-wins values, on the scale of the original clients.
 
-A timestamp is the Unix time times a power of ten, plus the writer's thread id: tenths of a second for threads
-0 to 9. A finer scale would win against all values of the original clients for ever. So two writes within 100
-ms may get the same time, and a writer has to count up to order its own writes.
+A timestamp is the Unix time in tenths of a second. A finer scale would win against all values of the original
+clients for ever, and counting up would win against their later writes. So two writes within 100 ms may have
+the same timestamp. Stores then keep the one that arrives later.
 """
 
 from __future__ import annotations
@@ -12,21 +12,22 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.errors import KvsError
-
+PER_SECOND: Final = 10
 PRUNE_AT: Final = 10_000
 MAX_READ_AHEAD: Final = 100_000
 """How many keys with a timestamp ahead of our clock are remembered after a read."""
 HIGHEST: Final = 2**64 - 1
 
 
-class Timestamps:
-    """Gives each write of a key a higher timestamp than this writer's earlier ones. Thread-safe."""
+def timestamp_of(unix_s: float) -> int:
+    return int(unix_s * PER_SECOND)
 
-    def __init__(self, tid: int = 0, clock: Callable[[], float] = time.time) -> None:
-        self._tid = tid
+
+class Timestamps:
+    """Gives each write of a key a timestamp that is not below those known for the key. Thread-safe."""
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._scale = 10 ** max(1, len(str(tid)))
         self._last: dict[str, int] = {}
         """The latest timestamp by key, as far as the clock has not passed it."""
         self._prune_at = PRUNE_AT
@@ -42,12 +43,10 @@ class Timestamps:
                     del self._last[next(iter(self._last))]
 
     def next(self, key: str) -> int:
-        """Return the timestamp for a write of the key. Raises KvsError if no higher one exists."""
+        """Return the timestamp for a write of the key."""
         with self._lock:
             now = self._now()
-            timestamp = max(now, self._last.get(key, -1) + 1)
-            if timestamp > HIGHEST:
-                raise KvsError(f"the key {key!r} has the highest possible timestamp: use another key")
+            timestamp = max(now, self._last.get(key, 0))
             self._last[key] = timestamp
             if len(self._last) > self._prune_at:
                 self._last = {known: last for known, last in self._last.items() if last >= now}
@@ -55,4 +54,4 @@ class Timestamps:
             return timestamp
 
     def _now(self) -> int:
-        return int(self._clock() * self._scale + self._tid)
+        return timestamp_of(self._clock())

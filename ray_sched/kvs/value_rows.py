@@ -7,13 +7,15 @@ its versions.
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice, merge_contents
-from ray_sched.kvs.timestamps import HIGHEST
+from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
 from ray_sched.kvs.vector_clock import VectorClock
+from ray_sched.shared_files import LARGE_BYTES
 
 VALUE_OVERHEAD_BYTES: Final = 100
 """What each value of a set or a version takes in memory beside its bytes."""
@@ -66,25 +68,35 @@ class StoredValue(ABC):
 
 
 class Single(StoredValue):
-    """A value of which one write wins."""
+    """A value of which one write wins. Of two with the same timestamp that is the later one, as in Anna.
+
+    Caches recognize large values by their timestamps, so each needs a new one. These may get ahead of the
+    clock. That is why writes compete with the time of the last write, and not with the stored timestamp.
+    """
 
     lattice: Lattice | None = None
+    _written_at = 0
+    """The timestamp that a write needs to win."""
 
     def _merge(self, written: Lattice, replaces: bool) -> Change | None:
-        before = self.lattice
-        if before is None:
-            merged = written
-        elif replaces and isinstance(before, LWW) and isinstance(written, LWW):
-            # Caches recognize values by their timestamps, so another value needs another one.
-            later = before.timestamp + (written.at(before.timestamp) != before)
-            merged = written.at(max(written.timestamp, min(later, HIGHEST)))
-        else:
+        before, written_before = self.lattice, self._written_at
+        merged = written
+        if isinstance(written, LWW):
+            if not replaces and written.timestamp < written_before:
+                return None
+            self._written_at = _not_ahead(written.timestamp) if replaces else written.timestamp
+            if isinstance(before, LWW):
+                is_new = (
+                    max(written.size, before.size) >= LARGE_BYTES and written.at(before.timestamp) != before
+                )
+                merged = written.at(max(written.timestamp, min(before.timestamp + is_new, HIGHEST)))
+        elif before is not None:
             merged = before.merge(written)
         if merged == before:
             return None
 
         def undo() -> None:
-            self.lattice = before
+            self.lattice, self._written_at = before, written_before
 
         self.lattice = merged
         return Change({0: merged}, _length(merged) - _length(before), undo)
@@ -92,6 +104,12 @@ class Single(StoredValue):
     def load(self, row: int, lattice: Lattice) -> None:
         self.lattice = lattice
         self.bytes = _length(lattice)
+        if isinstance(lattice, LWW):
+            self._written_at = _not_ahead(lattice.timestamp)
+
+
+def _not_ahead(timestamp: int) -> int:
+    return min(timestamp, timestamp_of(time.time()))
 
 
 def _length(lattice: Lattice | None) -> int:

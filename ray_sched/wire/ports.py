@@ -79,6 +79,7 @@ CALL_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
 PUSH_PORTS: Final = tuple(port.number for port in SCHEDULER if not port.has_replies)
 
 # The management node.
+MGMT_PORTS: Final = range(7000, 7007)
 MGMT_STATUS: Final = 7003
 MGMT_SCHEDULERS: Final = 7004
 MGMT_DEPART: Final = 7005

@@ -89,8 +89,8 @@ def test_a_restart_reads_the_dags_that_were_created_and_not_deleted(
     assert CatalogStore(CONFIG.replace(host="127.0.8.12"), kvs).read_dag_index() == {}, "another group"
 
 
-def test_a_restarted_scheduler_writes_with_higher_timestamps_than_before(store: CatalogStore) -> None:
-    for number in range(60):  # each write raises the timestamp, which gets ahead of the clock
+def test_a_restarted_scheduler_replaces_what_was_written_before(store: CatalogStore) -> None:
+    for number in range(60):
         store.add_to_index(f"dag{number}", 1)
         store.store_dag(dag("stored"))
     with KvsClient(IP, IP) as client:

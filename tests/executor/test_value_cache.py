@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -12,9 +14,12 @@ from ray_sched.executor.lattice_values import revealed
 from ray_sched.executor.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.values import dumps
+from tests.waiting import WAIT_S
+from tests.wire.fakes import FakeAnna, Pusher
 
 IP = "127.0.9.33"
 ELSEWHERE = "127.0.9.34"
@@ -64,6 +69,21 @@ def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient,
             assert value[0] == number
             value[0] = -1  # a function may change its own
     assert one.cache.keys() == ["key/1"]
+
+
+def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp() -> None:
+    with (
+        closing(Pusher()) as pusher,
+        closing(FakeAnna(ELSEWHERE, pusher)),
+        KvsClient(ELSEWHERE, IP, timeout_s=WAIT_S) as kvs,
+    ):
+        reader, now = Reader(kvs, changes=ELSEWHERE), int(time.time() * 10)
+        for number in range(2):
+            kvs.put("new", LWW(now + 600, dumps(LARGE + number)))
+            assert reader.read("new")[0][0] == number
+        kvs.put("old", LWW(now - 600, dumps(LARGE)))
+        assert [reader.read("old")[1] for _ in range(2)] == [False, True]
+        reader.cache.clear()
 
 
 def test_an_executor_that_caches_an_old_value_late_does_not_replace_the_new_one(kvs: KvsClient) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -22,6 +23,7 @@ from ray_sched.kvs.lattices import (
 )
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.shared_files import LARGE_BYTES
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Mailbox
 
@@ -60,7 +62,7 @@ def test_bytes_are_last_writer_wins_values(client: KvsClient) -> None:
 
 def test_the_last_write_counts_also_if_another_client_has_just_written(client: KvsClient, ip: str) -> None:
     with KvsClient(ip, ip, timeout_s=1.0) as other:
-        for number in range(20):  # each write of a client has a higher timestamp, also ahead of the clock
+        for number in range(20):
             client.put_bytes("k", b"%d" % number)
         other.put_bytes("k", b"last")
         assert client.get_bytes("k") == b"last"
@@ -115,18 +117,27 @@ def test_a_callback_may_start_operations_but_not_wait(client: KvsClient) -> None
     assert outcome == ["refused", LWW(1, b"v")]
 
 
-def test_each_client_takes_the_first_two_free_ports(
+@pytest.mark.parametrize("size", [1, LARGE_BYTES])
+def test_the_write_of_an_original_client_stays_after_many_of_ours(client: KvsClient, size: int) -> None:
+    for number in range(200):
+        client.put_bytes("k", bytes([number]) * size)
+        client.get("k")
+    client.put("k", LWW(int(time.time() * 10), b"\0later"))
+    assert client.get_bytes("k") == b"\0later"
+
+
+def test_each_client_takes_the_highest_two_free_ports(
     server: KvsServer, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ip = server.ip
-    stack.enter_context(Mailbox({"taken": f"tcp://{ip}:{6760 + 21}", "last": f"tcp://{ip}:{6460 + 299}"}))
+    stack.enter_context(Mailbox({"taken": f"tcp://{ip}:{6760 + 298}", "last": f"tcp://{ip}:{6460 + 20}"}))
     clients = [stack.enter_context(KvsClient(ip, ip, timeout_s=WAIT_S)) for _ in range(3)]
     assert [client.addresses for client in clients] == [
-        (f"tcp://{ip}:{6460 + offset}", f"tcp://{ip}:{6760 + offset}") for offset in (20, 22, 23)
+        (f"tcp://{ip}:{6460 + offset}", f"tcp://{ip}:{6760 + offset}") for offset in (299, 297, 296)
     ]
     clients[0].close()
     assert stack.enter_context(KvsClient(ip, ip)).addresses == clients[0].addresses
-    monkeypatch.setattr(client_module, "FIRST_OFFSET", 299)
+    monkeypatch.setattr(client_module, "OFFSETS", [20])
     clients += [stack.enter_context(KvsClient(ip, ip, timeout_s=WAIT_S)) for _ in range(3)]
     assert len({client.addresses for client in clients}) == 6, "there are always free ports"
     clients[-1].put_bytes("k", b"v")
