@@ -154,10 +154,10 @@ def core_costs(executors: int) -> dict[str, float]:
         Status(f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}", 0, (f"f{n % 300}",)) for n in range(executors)
     )
     peer = _table(())
-    message = status_message([], table.locations()).SerializeToString()
+    message = status_message({}, table.locations(), 1).SerializeToString()
 
     def tell() -> None:
-        status_message([], table.locations()).SerializeToString()
+        status_message({}, table.locations(), 1).SerializeToString()
 
     def hear() -> None:
         peer.merge_locations(locations_in(internal_pb2.SchedulerStatus.FromString(message)), 1.0)

@@ -20,7 +20,7 @@ from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.actor_process import prepare_process
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
-from ray_sched.core.peers import locations_in, status_message
+from ray_sched.core.peers import dags_in, locations_in, status_message
 from ray_sched.errors import RaySchedError
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import internal_pb2, ports, shared_pb2
@@ -74,8 +74,8 @@ class GossipActor:
         self._updated_at = time.monotonic()
         if locations := locations_in(message):
             self._ingress.notify("merge_locations", locations)
-        if message.dags:
-            self._scheduler.notify("learn_dags", list(message.dags))
+        if dags := dags_in(message):
+            self._scheduler.notify("learn_dags", dags)
 
     def samples(self) -> list[Sample]:
         samples = [Sample("peers", len(self._peers))]
@@ -131,12 +131,12 @@ class GossipActor:
     def _send_updates(self, out: PushSockets) -> None:
         timeout_s = self._config.constants.answer_timeout_s
         try:
-            dags = self._scheduler.get("dag_names", timeout_s=timeout_s)
+            dags = self._scheduler.get("dag_functions", timeout_s=timeout_s)
             locations = self._policy.get("locations", timeout_s=timeout_s)
         except RaySchedError as error:
             log.warning("no updates are sent to the other schedulers: %s", error)
             return
-        body = status_message(dags, locations).SerializeToString()
+        body = status_message(dags, locations, self._config.ports.threads).SerializeToString()
         for host in self._peers:
             try:
                 is_sent = out.send(ports.tcp(host, ports.SCHEDULER_UPDATE), body)

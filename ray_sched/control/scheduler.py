@@ -256,8 +256,8 @@ class SchedulerActor:
         return settle(self._config, self._kvs, doubtful, known)
 
     @ray.method(concurrency_group="events")
-    def dag_names(self) -> Sequence[str]:
-        return [*self._catalog.dags()]
+    def dag_functions(self) -> dict[str, Sequence[str]]:
+        return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
 
     @ray.method(concurrency_group="peers")
     def learn_dags(self, candidates: Sequence[str]) -> None:

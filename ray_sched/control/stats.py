@@ -30,7 +30,7 @@ class StatsActor:
         prepare_process(config, "stats")
         self._config = config
         self._lock = threading.Lock()
-        self._period = PeriodStatistics()
+        self._period = PeriodStatistics(one_shots=not config.mgmt)
         self.counts: Counter[str] = Counter()
         self._relay = Relay(config)
         self._relay.start()

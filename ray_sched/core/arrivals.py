@@ -25,6 +25,8 @@ class ArrivalBatch:
     functions: dict[str, int] = field(default_factory=dict)
     dags: dict[str, list[float]] = field(default_factory=dict)
     """Seconds between successive calls of each DAG."""
+    in_dags: dict[str, int] = field(default_factory=dict)
+    """The part of `functions` that calls of DAGs have caused."""
 
 
 class Arrivals:
@@ -63,6 +65,7 @@ class Arrivals:
         for functions, calls in self._dag_calls.items():
             for function in functions:
                 self.on_function(function, calls)
+                self._batch.in_dags[function] = self._batch.in_dags.get(function, 0) + calls
         self._dag_calls.clear()
         if not (self._batch.functions or self._batch.dags):
             return None
@@ -71,12 +74,15 @@ class Arrivals:
 
 
 class PeriodStatistics:
-    def __init__(self) -> None:
+    """Without `one_shots`, only calls of DAGs count: the management node pins functions by these numbers."""
+
+    def __init__(self, *, one_shots: bool = True) -> None:
+        self._one_shots = one_shots
         self._functions: dict[str, int] = {}
         self._dags: dict[str, list[float]] = {}
 
     def add(self, batch: ArrivalBatch) -> None:
-        for name, count in batch.functions.items():
+        for name, count in (batch.functions if self._one_shots else batch.in_dags).items():
             if name in self._functions or len(self._functions) < MAX_NAMES:
                 self._functions[name] = self._functions.get(name, 0) + count
         for name, gaps in batch.dags.items():

@@ -28,7 +28,12 @@ from ray_sched.core.destination import Destination, of_one_shot
 from ray_sched.core.executor import Address, Executor
 from ray_sched.core.executor_table import COUNT_MASK, ExecutorTable
 from ray_sched.core.history import Decisions
-from ray_sched.core.original_executors import pick_holders, runs_on_reporting
+from ray_sched.core.original_executors import (
+    check_arguments,
+    check_dag_arguments,
+    pick_holders,
+    runs_on_reporting,
+)
 from ray_sched.core.policies import Policy, Rng
 from ray_sched.core.registry import SEVERAL
 from ray_sched.core.reserve import Reserve
@@ -424,6 +429,8 @@ class Dispatcher:
         self, name: str, id: str, key: str, message: bytes, executor: Executor, now: float, came_at: float
     ) -> Dispatched:
         table = self._table
+        if not executor.reports:
+            check_arguments(executor, name, cb.FunctionCall.FromString(message).arguments)
         self._remember((now, id or key, key, name, executor, table.room[executor.kind].sizes, came_at))
         if table.limits_calls:
             table.note_calls((executor,))
@@ -472,6 +479,7 @@ class Dispatcher:
         names, holders = plan.names[: len(picked) + 1], self._table.functions
         sizes = [holders[name].sizes if name in holders else (0, 0) for name in names]
         if len(picked) == len(plan.names):
+            check_dag_arguments(plan, call, picked)
             sends = self.messages.branches(plan, fields, picked)
             return self._dag_sent(plan, call, call_id, sends, picked, sizes, now, now)
         if self._awaits_executors(plan, now):

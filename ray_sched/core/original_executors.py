@@ -1,4 +1,4 @@
-"""Which executors of the original Cloudburst get a DAG call?
+"""Which executors of the original Cloudburst get a DAG call, and which arguments can they read?
 
 They do not report their load, and never say when a function of a DAG is done. So DAG calls go at once to the
 executors that hold the functions.
@@ -6,16 +6,22 @@ executors that hold the functions.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ray_sched.core.dag_plans import Plan
 from ray_sched.core.executor import Executor
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import cloudburst_pb2 as cb
 
 ONE: Final = (1, 0)
 """The `sizes` of a pool with one executor, which is not overloaded."""
+
+
+class SharedArgumentError(BadMessageError):
+    """An argument is in shared memory, and the executor may be an original one."""
 
 
 def runs_on_reporting(table: ExecutorTable, plan: Plan) -> bool:
@@ -54,3 +60,41 @@ def pick_holders(
             break
         picked.append(executor)
     return picked
+
+
+def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) -> None:
+    """Raise an error if the executor would misread the arguments, because it ignores our fields.
+
+    After SharedArgumentError the client sends them again, in the message. BadMessageError is final, so it
+    needs the executor's own status: one that is known only from another scheduler may be ours.
+    """
+    if executor.is_ours:
+        return
+    _check_in_message(arguments)
+    if executor.reported and arguments.keywords:
+        raise BadMessageError(
+            f"{function!r} would run on an original executor, which takes no keyword arguments: "
+            "give them by position"
+        )
+    if executor.reported and any(value.type in (cb.JSON, cb.BYTES) for value in arguments.values):
+        raise BadMessageError(
+            f"{function!r} would run on an original executor, which reads no arguments of HTTP calls: "
+            "call it from Python"
+        )
+
+
+def check_dag_arguments(plan: Plan, call: cb.DagCall, picked: Sequence[Executor]) -> None:
+    """As `check_arguments`, for the executor of each function."""
+    for name, executor in zip(plan.names, picked, strict=True):
+        if name in call.function_args:
+            check_arguments(executor, name, call.function_args[name])
+    if not all(executor.is_ours for executor in picked):
+        while call.HasField("continuation"):  # now, or this DAG would run twice
+            call = call.continuation.call
+            for arguments in call.function_args.values():
+                _check_in_message(arguments)
+
+
+def _check_in_message(arguments: cb.Arguments) -> None:
+    if any(value.shared for value in arguments.values):
+        raise SharedArgumentError("has arguments in shared memory, which an original executor cannot read")

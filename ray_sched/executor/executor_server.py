@@ -17,7 +17,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from ray_sched.config import Config
 from ray_sched.core.executing.events import DepartArrived
@@ -33,6 +33,9 @@ from ray_sched.observe.logs import entry_logger
 from ray_sched.wire.kinds import CPU
 
 logger = logging.getLogger(__name__)
+
+IN_FLIGHT_S: Final = 0.2
+"""Time for which a stopping executor still accepts the calls of other schedulers."""
 
 
 class ExecutorServer:
@@ -148,13 +151,17 @@ class ExecutorServer:
         return parts.queue.open_calls(begun, set(parts.arrivals.triggers.copy()))
 
     def stop(self, timeout_s: float = 3.0) -> None:
-        """Close the ports, end the threads, and answer unfinished calls with an error. May be called again.
+        """Tell the schedulers, close the ports, end the threads, and answer unfinished calls with an error.
+        May be called again.
 
         A function that runs for longer than `timeout_s` keeps its thread until it returns. The next process
         answers its call.
         """
         if not self._threads or self._parts.stopping.is_set():
             return
+        self._parts.reports.stopped()
+        if self._config.scheduler_ips != (self._config.address,):
+            time.sleep(IN_FLIGHT_S)
         self._parts.stopping.set()
         deadline = time.monotonic() + timeout_s
         self._parts.receiver.wake()

@@ -397,7 +397,7 @@ class Receiver:
             check_names(self._max_name_bytes, *names)
 
     def _on_depart(self, message: bytes) -> None:
-        self._emit(DepartArrived())
+        self._emit(DepartArrived(is_message=True))
 
 
 class Connections:

@@ -17,6 +17,7 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
+from ray_sched.core.executing.management import ManagementReports
 from ray_sched.core.pins import answer_name
 from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -29,24 +30,7 @@ from ray_sched.wire.sockets import PushSockets
 
 logger = logging.getLogger(__name__)
 
-MAX_NAMES: Final = 1000
-"""Functions, and DAGs, in one report. Callers choose the names."""
-MAX_RUNTIMES: Final = 1000
-"""Run times of each function and DAG in one report. Further ones are only counted."""
 SOCKETS: Final = 64
-
-
-class _Times:
-    """Run times since the last report, in seconds."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.runtimes: list[float] = []
-
-    def add(self, runtime_s: float) -> None:
-        self.count += 1
-        if len(self.runtimes) < MAX_RUNTIMES:
-            self.runtimes.append(runtime_s)
 
 
 class Reports:
@@ -79,7 +63,12 @@ class Reports:
         self.reconnections = 0
         """How often senders of calls have connected again."""
         self._config = config
-        self._has_mgmt = bool(config.mgmt)
+        self.was_told_to_depart = False
+        """Whether a message came to the depart port. Only then does the management node expect an answer."""
+        self._is_stopped = False
+        self._has_original_ports = tid < config.ports.threads
+        """Original programs send to `base + tid`, so they must not hear of threads that listen elsewhere."""
+        self._has_mgmt = bool(config.mgmt) and self._has_original_ports
         self._ip = ip
         self._tid = tid
         self._type = internal.GPU if kind == kinds.GPU else internal.CPU
@@ -94,35 +83,38 @@ class Reports:
         # The management node does not use CURVE.
         self._mgmt = PushSockets(self._context, SOCKETS, host_names=False)
         self._warnings = RateLimitedWarnings(logger)
-        self._functions: dict[str, _Times] = {}
-        self._dags: dict[str, _Times] = {}
+        self._for_mgmt = ManagementReports(ip, tid, self._type)
         self._closed = False
 
     def status(self) -> None:
         """Send the schedulers what is pinned here, and the load."""
         with self._lock:
-            self._send_status(0.0, mgmt=False)
+            self._send_status(0.0)
 
     def ended(self, received: list[int]) -> None:
         """Report that the previous process has ended, and that its functions are no longer pinned."""
         with self._lock:
             self.running = False
-            self._send_status(0.0, mgmt=False, received_before=received)
+            self._send_status(0.0, received_before=received)
             self.running = True
+
+    def stopped(self) -> None:
+        """Report that this executor leaves. All later statuses say the same."""
+        with self._lock:
+            self._is_stopped = True
+            self._send_status(0.0)
 
     def period(self, now: float, done_s: float | None = None) -> None:
         """Send the utilization and the statistics of the last period. For `done_s` see `DoneCalls.age_s`."""
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
-            self._send_status(self.last_utilization, bool(self._config.mgmt), done_s=done_s)
-            functions, self._functions = self._functions, {}
-            dags, self._dags = self._dags, {}
-            if self._config.mgmt:
-                statistics = _statistics(functions, dags)
-                self._push(
-                    tcp(self._config.mgmt, MGMT_STATISTICS), statistics.SerializeToString(), self._mgmt
-                )
+            self._send_status(self.last_utilization, done_s=done_s)
+            if self._has_mgmt:
+                running = self.running and not self._is_stopped
+                status, statistics = self._for_mgmt.take(self.functions, self.last_utilization, running, now)
+                for port, message in ((MGMT_STATUS, status), (MGMT_STATISTICS, statistics)):
+                    self._push(tcp(self._config.mgmt, port), message.SerializeToString(), self._mgmt)
 
     def answer_pin(self, pin: internal.PinFunction, success: bool, error: cb.CloudburstError) -> None:
         """Answer the scheduler that requested a pin."""
@@ -132,23 +124,23 @@ class Reports:
             self._push(tcp(pin.response_address, PIN_ACCEPT), answer.SerializeToString())
 
     def departed(self) -> None:
-        """Report to the management node that this executor has left."""
+        """Report to the management node that this executor has left, if it was told to."""
         with self._lock:
-            if self._config.mgmt:
+            if self._has_mgmt and self.was_told_to_depart:
                 self._push(tcp(self._config.mgmt, MGMT_DEPART), self._ip.encode(), self._mgmt)
 
     def function_ran(self, name: str, runtime_s: float) -> None:
         """Count a run for the management node."""
         if self._has_mgmt:
             with self._lock:
-                _add(self._functions, name, runtime_s)
+                self._for_mgmt.function_ran(name, runtime_s)
 
     def dag_ended(self, name: str, runtime_s: float) -> None:
         """Count a DAG call that has its result. `runtime_s` is counted from when the scheduler
         accepted it."""
         if self._has_mgmt:
             with self._lock:
-                _add(self._dags, name, max(0.0, runtime_s))
+                self._for_mgmt.dag_ended(name, max(0.0, runtime_s))
 
     def close(self, linger_ms: int) -> None:
         """Close all sockets. Messages that wait in them are sent within `linger_ms`, or dropped."""
@@ -159,18 +151,20 @@ class Reports:
                 self._mgmt.close(linger_ms)
                 self._context.term()
 
-    def _send_status(self, utilization: float, mgmt: bool, **fields: Any) -> None:
+    def _send_status(self, utilization: float, **fields: Any) -> None:
         # Usually only the load is new. This has to be fast: the executor is idle until its scheduler knows
         # it.
-        state = self.functions, utilization, self.running, self.reconnections, self.last_utilization
+        running = self.running and not self._is_stopped
+        state = self.functions, utilization, running, self.reconnections, self.last_utilization
         if state != self._state:
             self._state = state
             self._serialized_state = internal.ThreadStatus(
                 ip=self._ip,
                 tid=self._tid,
-                functions=self.functions if self.running else (),
+                functions=self.functions if running else (),
                 utilization=utilization,
-                running=self.running,
+                running=running and self._has_original_ports,
+                serves_ours=running and not self._has_original_ports,
                 type=self._type,
                 kind=self._kind,
                 process=self._process,
@@ -184,8 +178,6 @@ class Reports:
         message = self._serialized_state + load.SerializeToString()
         for address in self._schedulers:
             self._push(address, message)
-        if mgmt:
-            self._push(tcp(self._config.mgmt, MGMT_STATUS), message, self._mgmt)
 
     def _push(self, address: str, message: bytes, sockets: PushSockets | None = None) -> None:
         if self._closed:
@@ -195,23 +187,3 @@ class Reports:
                 self._warnings.add("A report was dropped", f"the queue for {address} is full")
         except BadMessageError as error:
             self._warnings.add("A report was dropped", error)
-
-
-def _add(times: dict[str, _Times], name: str, runtime_s: float) -> None:
-    if name in times or len(times) < MAX_NAMES:
-        times.setdefault(name, _Times()).add(runtime_s)
-
-
-def _statistics(functions: dict[str, _Times], dags: dict[str, _Times]) -> internal.ExecutorStatistics:
-    return internal.ExecutorStatistics(
-        functions=[
-            internal.ExecutorStatistics.FunctionStatistics(
-                name=name, call_count=times.count, runtime=times.runtimes
-            )
-            for name, times in functions.items()
-        ],
-        dags=[
-            internal.ExecutorStatistics.DagStatistics(name=name, runtimes=times.runtimes)
-            for name, times in dags.items()
-        ],
-    )

@@ -22,6 +22,7 @@ from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     CallRequest,
+    DepartArrived,
     Drop,
     Effect,
     Event,
@@ -230,6 +231,8 @@ class RunThread:
                 self._reload(event.names)
             else:
                 self._history.arrived(event)
+                if isinstance(event, DepartArrived) and event.is_message:
+                    self._reports.was_told_to_depart = True
                 try:
                     self._handle(event)
                 finally:

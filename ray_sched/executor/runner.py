@@ -472,7 +472,9 @@ class Runner:
                 f"a continuation of {len(message)} bytes: a scheduler takes {self._max_message_bytes} "
                 "(scheduler.max_message_bytes); put large results into the key-value store"
             )
-        scheduler = self._rng.choice(self._scheduler_ips)
+        # The first one is our own. An original one would drop `reply_to`, and may not know our DAG.
+        is_ours = request.schedule.number or request.schedule.reply_to
+        scheduler = self._scheduler_ips[0] if is_ours else self._rng.choice(self._scheduler_ips)
         self._history.request(request, "{} is done, and DAG {} is called with it", continuation.name)
         self._outbox.send(tcp(scheduler, CONTINUATION), message)
         self._journal.remove(request.entry)

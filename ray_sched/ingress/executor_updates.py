@@ -84,6 +84,8 @@ class ExecutorUpdates:
 
     def on_status(self, body: bytes, now: float) -> None:
         message = parse(internal_pb2.ThreadStatus, body)
+        if message.serves_ours:
+            message.running = True
         address, kind = (message.ip, message.tid), kinds.of_status(message)
         if self._table.on_unchanged_status(
             address, message.functions, message.utilization, message.running, kind, message.process, now

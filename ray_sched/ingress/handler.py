@@ -30,6 +30,7 @@ from ray_sched.core.executor import Address, Executor
 from ray_sched.core.executor_table import ExecutorTable
 from ray_sched.core.history import Ring
 from ray_sched.core.lost_calls import Check, LostCallDetector
+from ray_sched.core.original_executors import SharedArgumentError
 from ray_sched.core.policies import load_policy
 from ray_sched.core.programs import Program, Programs, detached, is_program, program_of
 from ray_sched.core.scaling import Needed, needed_by_calls
@@ -293,9 +294,11 @@ class CallHandler:
         self.counts["calls"] += 1
         try:
             dispatched = self._dispatcher.place(call, now, client, body)
-        except RaySchedError:
+        except RaySchedError as error:
             self._once.forget(call)
-            raise
+            if not self._returned(of_one_shot(call, call.id), error):
+                raise
+            return call.id
         if dispatched[1] or not self._reported:
             self._send(dispatched, now, of_one_shot(call, dispatched[0]))
         return dispatched[0]
@@ -315,9 +318,11 @@ class CallHandler:
         self.counts["dag_calls"] += 1
         try:
             dispatched = self._dispatcher.place_dag(call, now, time.time(), client=peer[1][0])
-        except RaySchedError:
+        except RaySchedError as error:
             self._once.forget(call)
-            raise
+            if not self._returned(Destination.of_dag_call(call, call.id), error):
+                raise
+            dispatched = call.id, []
         to: Plain = without_continuation(call, dispatched[0])
         if continued:
             to = Destination.of_dag_call(call, dispatched[0])
@@ -478,11 +483,22 @@ class CallHandler:
         elif (to := Destination.of_call(parse(cb.FunctionCall, body))).key:
             self._fail(to, error)
 
+    def _returned(self, to: Plain, error: RaySchedError) -> bool:
+        """Ask the client to send a call again without shared memory, if that is what the error says."""
+        destination = Destination(*to)
+        if not isinstance(error, SharedArgumentError) or not destination.reply_to:
+            return False
+        value = failure(str(error), cause=RemoteError.NOT_SHARED)
+        self.out.push(destination.reply_to, destination.call_id.encode(), value)
+        return True
+
     def _fail(self, to: Plain, error: RaySchedError) -> bool:
         """Send an error value to where the caller waits for the result. The call was not sent.
 
         Returns False if the caller takes no more messages.
         """
+        if self._returned(to, error):
+            return True
         destination = Destination(*to)
         code = cb.GenericResponse.FromString(refusal(error).body).error
         if destination.is_stored:

@@ -16,7 +16,7 @@ from ray_sched.core.dag_plans import Plan, plan_of
 from ray_sched.core.dispatch import Dispatched, Dispatcher
 from ray_sched.core.executor import Status
 from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.peers import locations_in, status_message
+from ray_sched.core.peers import dags_in, locations_in, status_message
 from ray_sched.core.policies import load_policy
 from ray_sched.core.scaling import needed_by_calls
 from ray_sched.errors import RaySchedError, RefusedError
@@ -24,6 +24,7 @@ from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.kinds import CPU
+from ray_sched.wire.ports import MAX_THREADS
 
 Call = cb.FunctionCall | cb.DagCall
 
@@ -100,11 +101,12 @@ class SimulatedGroup:
 
     def gossip(self) -> internal_pb2.SchedulerStatus:
         """Return the message to the other groups."""
-        return status_message(self._plans, self.table.locations())
+        dags = {name: plan.names for name, plan in self._plans.items()}
+        return status_message(dags, self.table.locations(), MAX_THREADS)
 
     def on_gossip(self, message: internal_pb2.SchedulerStatus) -> None:
         self.table.merge_locations(locations_in(message), self._clock.now)
-        for name in message.dags:
+        for name in dags_in(message):
             if name not in self._plans:
                 self._plans[name] = plan_of(self._stored_dags[name])
 

@@ -14,7 +14,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died", "takes_batch", "received_before")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died", "takes_batch", "received_before", "serves_ours")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class ThreadStatus(_message.Message):
     DIED_FIELD_NUMBER: _ClassVar[int]
     TAKES_BATCH_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    SERVES_OURS_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -55,7 +56,8 @@ class ThreadStatus(_message.Message):
     died: _containers.RepeatedScalarFieldContainer[str]
     takes_batch: bool
     received_before: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ..., takes_batch: bool = ..., received_before: _Optional[_Iterable[int]] = ...) -> None: ...
+    serves_ours: bool
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ..., takes_batch: bool = ..., received_before: _Optional[_Iterable[int]] = ..., serves_ours: bool = ...) -> None: ...
 
 class Ended(_message.Message):
     __slots__ = ("function", "done", "failed")
@@ -78,7 +80,7 @@ class RunTime(_message.Message):
     def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ...) -> None: ...
 
 class SchedulerStatus(_message.Message):
-    __slots__ = ("dags", "function_locations")
+    __slots__ = ("dags", "function_locations", "more_dags", "more_locations")
     class FunctionLocation(_message.Message):
         __slots__ = ("name", "ip", "tid")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -90,9 +92,13 @@ class SchedulerStatus(_message.Message):
         def __init__(self, name: _Optional[str] = ..., ip: _Optional[str] = ..., tid: _Optional[int] = ...) -> None: ...
     DAGS_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_LOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    MORE_DAGS_FIELD_NUMBER: _ClassVar[int]
+    MORE_LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     dags: _containers.RepeatedScalarFieldContainer[str]
     function_locations: _containers.RepeatedCompositeFieldContainer[SchedulerStatus.FunctionLocation]
-    def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ...) -> None: ...
+    more_dags: _containers.RepeatedScalarFieldContainer[str]
+    more_locations: _containers.RepeatedCompositeFieldContainer[SchedulerStatus.FunctionLocation]
+    def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., more_dags: _Optional[_Iterable[str]] = ..., more_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ...) -> None: ...
 
 class ExecutorStatistics(_message.Message):
     __slots__ = ("functions", "dags")

@@ -63,8 +63,9 @@ def test_a_function_that_cannot_be_loaded_is_not_pinned(bench: Bench) -> None:
 def test_the_management_node_hears_statuses_and_statistics(bench: Bench) -> None:
     bench.register("incr", incr)
     bench.start(config=bench.config.replace(mgmt=bench.ip, **{"constants.status_period_s": 0.2}))
+    assert bench.pin("incr").success
+    bench.scheduler.wait_for("mgmt_status", where=lambda raw: b"incr" in raw)
     bench.result(bench.call_dag(chain("incr"), {"incr": 0}, 1))
-    bench.scheduler.wait_for("mgmt_status")
     (raw,) = bench.scheduler.wait_for("mgmt_statistics", where=bool)
     statistics = internal.ExecutorStatistics.FromString(raw)
     assert [(each.name, each.call_count, len(each.runtime)) for each in statistics.functions] == [

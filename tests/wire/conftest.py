@@ -118,7 +118,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
     ip = request.config.getoption("--target-mgmt", "127.0.6.9")
     config = Config(host="127.0.6.3", mgmt=ip, layout="wide").replace(**{"executor.count": 0})
     with (
-        closing(FakeManagement(ip)) as management,
+        closing(FakeManagement(ip, layout=ports.WIDE)) as management,
         scheduler(request, CLUSTER, config, management=management) as started,
     ):
         yield started

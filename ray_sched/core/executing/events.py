@@ -74,6 +74,8 @@ class DepartArrived:
     """The executor shall finish its work and leave. `is_last`: no further calls are on their way."""
 
     is_last: bool = False
+    is_message: bool = False
+    """Whether it came to the depart port, and not from the executor's own group."""
 
 
 @dataclass(frozen=True)

@@ -24,11 +24,32 @@ class Verdict(enum.Enum):
     """Answer when the test calls `answer_held`."""
 
 
+def _read_as_original(message: object) -> None:
+    """Fail if a message means something else without the fields from 100 on."""
+    if isinstance(message, m.FunctionCall):
+        assert message.name and not message.calls and not message.cancel, "it is no single call"
+        assert message.response_key, "the result has no key"
+        arguments = message.arguments
+    elif isinstance(message, m.DagSchedule):
+        assert not message.whole, "the other functions of the chain would never run"
+        assert {each.name for each in message.dag.functions} == set(message.locations)
+        arguments = message.arguments.get(message.target_function, m.Arguments())
+    elif isinstance(message, m.DagTrigger):
+        arguments = message.arguments
+    else:
+        return
+    assert not arguments.keywords, "keyword arguments would be taken by position"
+    for value in arguments.values:
+        assert not value.shared, "an argument in shared memory would be read as b''"
+        assert value.type in (m.DEFAULT, m.NUMPY, m.STRING), "an argument would be read as None"
+
+
 class FakeExecutor:
     """Binds the seven ports of an executor thread.
 
     It reports its status after each pin, unpin and one-shot call, as an original executor does. It does not
-    report every 5 s: tests call `report`.
+    report every 5 s: tests call `report`. Unless it has `name_in_answers`, it is an original one: then
+    its test fails after a message at which an original executor would end, or which it would misread.
 
     Args:
         pusher: Sends the statuses. Those of executors that share one arrive in order.
@@ -49,7 +70,7 @@ class FakeExecutor:
         layout: ports.Layout = ports.CLASSIC,
         gpu: bool = False,
         verdict: Verdict | Callable[[m.PinFunction], Verdict] = Verdict.ACCEPT,
-        name_in_answers: Callable[[FakeExecutor, m.PinFunction], str] = lambda executor, pin: "",
+        name_in_answers: Callable[[FakeExecutor, m.PinFunction], str] | None = None,
         reports_calls: bool = True,
         reports_unpins: bool = True,
         also_reports_to: Sequence[str] = (),
@@ -134,6 +155,8 @@ class FakeExecutor:
             self._pusher.push(ports.tcp(ip, ports.STATUS), status.SerializeToString())
 
     def _on_message(self, kind: str, message: Any) -> None:
+        if self._name_in_answers is None:
+            _read_as_original(message)
         with self._lock:
             if kind == "pin":
                 verdict = self.verdict if isinstance(self.verdict, Verdict) else self.verdict(message)
@@ -151,7 +174,13 @@ class FakeExecutor:
         # Hold the function first: a test may look as soon as the scheduler has the answer.
         if accept and pin.name not in self.functions:
             self.functions.append(pin.name)
-        answer = m.GenericResponse(success=accept, response_id=self._name_in_answers(self, pin))
+        answer = m.GenericResponse(success=accept)
+        if self._name_in_answers is not None:
+            answer.response_id = self._name_in_answers(self, pin)
+        elif accept and pin.batching:
+            assert self.functions == [pin.name], (
+                "an original executor ends at a batching function beside others"
+            )
         self._pusher.push(ports.tcp(pin.response_address, ports.PIN_ACCEPT), answer.SerializeToString())
         if not self._left:
             self._send_status()

@@ -1,0 +1,178 @@
+"""Our client, group and executors beside original programs. The fakes fail where those would."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import zmq
+
+import ray_sched
+from ray_sched.cluster import names
+from ray_sched.config import Config
+from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.shared_files import LARGE_BYTES
+from ray_sched.values import from_value
+from ray_sched.wire import ports
+from tests.control.in_process import group
+from tests.waiting import WAIT_S, eventually
+from tests.wire.fakes import FakeExecutor, FakeManagement, LegacyClient, Mailbox, Pusher
+from tests.wire.fakes import messages as m
+
+HOST, MANAGEMENT, ORIGINAL = (f"127.0.45.{number}" for number in range(1, 4))
+LARGE = b"x" * 2 * LARGE_BYTES
+
+
+class Neighbours:
+    """A group with a management node and an original scheduler, and at first without executors."""
+
+    def __init__(self, stack: ExitStack, folder: Path) -> None:
+        self.stack = stack
+        self.config = Config(host=HOST, mgmt=MANAGEMENT).replace(
+            **{
+                "executor.count": 0,
+                "executor.runtime_dir": str(folder),
+                "executor.scheduler_ips": (ORIGINAL, HOST),
+                "constants.status_period_s": 0.1,
+                "constants.stats_period_s": 0.1,
+                "constants.flush_period_s": 0.05,
+                "scheduler.executor_timeout_s": 600.0,  # fake executors send no heartbeats
+            }
+        )
+        self.pusher = stack.enter_context(closing(Pusher()))
+        self.management = stack.enter_context(closing(FakeManagement(MANAGEMENT)))
+        binds = {
+            "status": ports.tcp(ORIGINAL, ports.STATUS),
+            "continuation": ports.tcp(ORIGINAL, ports.CONTINUATION),
+        }
+        self.scheduler = stack.enter_context(Mailbox(binds, parsers={"status": m.ThreadStatus.FromString}))
+        self.actors = stack.enter_context(group(self.config))
+        self.client = stack.enter_context(closing(ray_sched.connect(HOST)))
+
+    def our_executor(self, tid: int = 0, **options: Any) -> ExecutorServer:
+        executor = ExecutorServer(self.config, tid, **options)
+        executor.start()
+        self.stack.callback(executor.stop)
+        self._await(HOST, tid)
+        return executor
+
+    def original_executor(self, **options: Any) -> FakeExecutor:
+        executor = self.stack.enter_context(FakeExecutor(ORIGINAL, 0, HOST, self.pusher, **options))
+        executor.report()
+        self._await(ORIGINAL, 0)
+        return executor
+
+    def await_reports(self) -> None:
+        """Let some periods pass. Raises what the management node would end with."""
+        self.management.wait_for_statistics(len(self.management.mailbox.all("statistics")) + 8)
+
+    def _await(self, ip: str, tid: int) -> None:
+        eventually(lambda: not self.actors[names.POLICY].unknown([(ip, tid)]), "the executor is known")
+
+
+@pytest.fixture
+def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
+    with ExitStack() as stack:
+        yield Neighbours(stack, tmp_path)
+
+
+def test_the_management_node_survives_one_shot_calls_and_deleted_dags(neighbours: Neighbours) -> None:
+    neighbours.our_executor()
+    client = neighbours.client
+    assert client.submit(abs, -1).result(WAIT_S) == 1
+    client.register(lambda library, x: x + 1, "increase")
+    client.register_dag("brief", ["increase"], [])
+    assert client.call_dag("brief", {"increase": [1]}).get(timeout_s=WAIT_S) == 2
+    neighbours.await_reports()
+    client.delete_dag("brief")
+    neighbours.await_reports()
+    reported = [each for report in neighbours.management.wait_for_statistics() for each in report.functions]
+    assert sorted((each.name, len(each.runtime)) for each in reported) == [("increase", 0), ("increase", 1)]
+
+
+def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(neighbours: Neighbours) -> None:
+    departed = threading.Semaphore(0)
+    idle, _ = (neighbours.our_executor(tid, on_departed=departed.release) for tid in range(2))
+    idle.depart(is_last=True)
+    assert departed.acquire(timeout=WAIT_S)
+    neighbours.await_reports()
+    neighbours.management.tell_to_depart(HOST, 1, neighbours.pusher)
+    assert neighbours.management.mailbox.wait_for("depart") == [HOST.encode()]
+
+
+def test_an_executor_that_is_stopped_tells_an_original_scheduler(neighbours: Neighbours) -> None:
+    neighbours.our_executor().stop()
+    neighbours.scheduler.wait_for("status", where=lambda status: not status.running)
+    running = [status.running for status in neighbours.scheduler.all("status")]
+    assert running[0] and running == sorted(running, reverse=True)
+
+
+def test_an_executor_that_ray_places_serves_only_our_scheduler(neighbours: Neighbours) -> None:
+    neighbours.our_executor(ports.FIRST_PLACED)
+    assert neighbours.client.submit(abs, -1).result(WAIT_S) == 1
+    assert not any(status.running for status in neighbours.scheduler.wait_for("status", 3))
+    assert neighbours.management.mailbox.all("status") == []
+
+
+def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbours: Neighbours) -> None:
+    neighbours.our_executor()
+    neighbours.client.register(lambda library, x=0: x + 1, "increase")
+    neighbours.client.register_dag("step", ["increase"], [])
+    with LegacyClient(HOST) as original:
+        for number in range(10):
+            then = m.Continuation(name="step", call=m.DagCall(name="step", output_key=f"end{number}"))
+            assert original.call_dag("step", continuation=then).success
+    status = neighbours.actors[names.INGRESS].status
+    eventually(lambda: status()["counts"].get("continuations") == 10, "our scheduler gets all of them")
+    assert neighbours.scheduler.all("continuation") == []
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_an_original_executor_gets_a_large_argument_in_the_message(
+    neighbours: Neighbours, waits: bool
+) -> None:
+    executor = neighbours.original_executor(reports_calls=False)
+    if waits:
+        neighbours.client.submit(len, b"")
+        executor.wait_for("call")
+    neighbours.client.submit(len, LARGE)
+    if waits:
+        eventually(lambda: neighbours.actors[names.INGRESS].status()["waiting_calls"], "the call waits")
+
+    def is_there() -> bool:
+        executor.report()
+        return len(executor.received("call")) > waits
+
+    eventually(is_there, "the executor gets the call")
+    assert from_value(executor.wait_for("call")[-1].arguments.values[-1]) == LARGE
+
+
+def test_an_original_executor_gets_a_large_argument_of_a_dag_in_the_message(neighbours: Neighbours) -> None:
+    executor = neighbours.original_executor()
+    neighbours.client.register(lambda library, x: len(x), "size")
+    neighbours.client.register_dag("sizes", ["size"], [])
+    neighbours.client.call_dag("sizes", {"size": [LARGE]})
+    (schedule,) = executor.wait_for("schedule")
+    assert [from_value(value) for value in schedule.arguments["size"].values] == [LARGE]
+
+
+def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:
+    executor = neighbours.original_executor()
+    with pytest.raises(ray_sched.RaySchedError, match="takes no keyword arguments"):
+        neighbours.client.submit(lambda **keywords: keywords, b=5).result(WAIT_S)
+    with LegacyClient(HOST) as client:
+        assert not client.call("f", [m.Value(body=b"1", type=m.JSON)]).success
+        assert client.call("f", [m.Value(body=b"1")]).success
+    assert [each.name for each in executor.wait_for("call")] == ["f"]
+
+
+def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neighbours: Neighbours) -> None:
+    neighbours.our_executor()
+    with zmq.Context() as context, context.socket(zmq.PULL) as socket:
+        for tid in range(100):
+            for base in (ports.KVS_CLIENT_RESPONSE, ports.KVS_CLIENT_ADDRESS):
+                socket.bind(ports.tcp(HOST, base + tid + 10))
