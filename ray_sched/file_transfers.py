@@ -22,6 +22,7 @@ import secrets
 import select
 import socket
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -31,6 +32,7 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
     import fcntl
 
 from ray_sched import shared_files
+from ray_sched.wire.sockets import keep_alive
 
 CONNECT_S: Final = 5.0
 SILENT_S: Final = 60.0
@@ -38,6 +40,8 @@ MAX_LINE: Final = 1000
 CHUNK_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 32
 MAX_SAMPLES: Final = 16
+PAUSE_S: Final = 0.1
+"""Time before the next attempt to accept a connection, after one has failed."""
 
 
 class Hashes(NamedTuple):
@@ -54,6 +58,8 @@ class FileServer:
 
     def __init__(self, ip: str) -> None:
         self._listener = socket.create_server((ip, 0), backlog=socket.SOMAXCONN)
+        self._listener.settimeout(shared_files.SPARE_S)
+        self._is_closed = False
         self._token = secrets.token_hex(16)
         self._room = threading.Semaphore(MAX_CONNECTIONS)
         self._sources: dict[str, weakref.ref[Any] | None] = {}
@@ -62,22 +68,25 @@ class FileServer:
         threading.Thread(target=self._accept, name="files", daemon=True).start()
 
     def close(self) -> None:
+        self._is_closed = True
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
     def _accept(self) -> None:
-        with contextlib.suppress(OSError):
-            self._listener.settimeout(shared_files.SPARE_S)
-            while True:
-                try:
-                    connection, _ = self._listener.accept()
-                except TimeoutError:  # this machine may have no executor that does it
-                    shared_files.remove_spare()
-                    continue
-                self._room.acquire()
-                threading.Thread(target=self._serve, args=(connection,), name="file", daemon=True).start()
-        self.close()
+        while not self._is_closed:
+            self._room.acquire()
+            try:
+                with contextlib.ExitStack() as accepted:
+                    connection = accepted.enter_context(self._listener.accept()[0])
+                    threading.Thread(target=self._serve, args=(connection,), name="file", daemon=True).start()
+                    accepted.pop_all()
+            except (OSError, RuntimeError) as error:  # the process may be out of files or threads for a while
+                self._room.release()
+                if isinstance(error, TimeoutError):  # this machine may have no executor that does it
+                    with contextlib.suppress(OSError):
+                        shared_files.remove_spare()
+                time.sleep(PAUSE_S)
 
     def _serve(self, connection: socket.socket) -> None:
         with contextlib.suppress(OSError, ValueError), connection:
@@ -140,6 +149,7 @@ def _request(origin: str, verb: str, name: str) -> Iterator[socket.socket]:
 def _prepare(connection: socket.socket) -> None:
     connection.settimeout(SILENT_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    keep_alive(connection)
 
 
 def _line(connection: socket.socket) -> str:

@@ -39,7 +39,7 @@ with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared 
 from blake3 import blake3
 
 from ray_sched import pickling, unpickling
-from ray_sched.wire.datagrams import shared_folder
+from ray_sched.shared_memory import shared_folder
 
 LARGE_BYTES: Final = 1 << 16
 """Smaller buffers stay in the pickle, and smaller objects in the message."""

@@ -72,3 +72,10 @@ def test_the_core_has_no_clock_no_threads_and_no_network() -> None:
     for file in (ROOT / "core").rglob("*.py"):
         found = {name.partition(".")[0] for name in imports(file)} & NOT_IN_CORE
         assert not found, f"{file.relative_to(ROOT)} imports {found}"
+
+
+def test_all_sockets_come_from_contexts_with_keep_alive() -> None:
+    makers = [
+        str(file.relative_to(ROOT)) for file in ROOT.rglob("*.py") if "zmq.Context(" in file.read_text()
+    ]
+    assert makers == [ROOT / "wire/sockets.py"]

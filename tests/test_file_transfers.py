@@ -1,9 +1,12 @@
 """Files of shared memory between machines."""
 
 import contextlib
+import errno
 import os
+import socket
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -38,6 +41,23 @@ def test_only_who_has_the_token_gets_and_puts_files():
         for origin, wanted in ((server.origin + "0", name), (server.origin, f"{name}/../{name}")):
             with pytest.raises(ConnectionError), file_transfers.hashes_of(origin, wanted):
                 pass
+    for each in (name, copy):
+        shared_files.remove(each)
+
+
+def test_the_server_goes_on_after_a_failed_accept(monkeypatch):
+    accept, errors = socket.socket.accept, [OSError(errno.EMFILE, "Too many open files")]
+
+    def accept_or_fail(listener):
+        if errors and threading.current_thread().name == "files":
+            raise errors.pop()
+        return accept(listener)
+
+    monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
+    name = shared_files.write(bytes(1_000_000))
+    with contextlib.closing(file_transfers.FileServer("127.0.0.1")) as server:
+        copy = file_transfers.put(server.origin, name)
+    assert not errors and shared_files.read(copy) == bytes(1_000_000)
     for each in (name, copy):
         shared_files.remove(each)
 

@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import numpy as np
@@ -22,7 +22,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.wire.datagrams import DatagramSender, DatagramSocket, shared_folder
+from ray_sched.shared_memory import NearMark, is_near, shared_folder
 
 IP = "127.0.0.1"
 CONTAINER = ["unshare", "--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc"]
@@ -64,9 +64,9 @@ def use_full_memory() -> None:
             cache.keep("key", lattice, content)
     server.stop()
     if shared_folder() is not None:
-        with closing(DatagramSocket(f"tcp://{IP}:5000")) as socket:
-            assert DatagramSender().send(f"tcp://{IP}:5000", [b"message"])
-            assert socket.receive() == [b"message"]
+        mark = NearMark(f"tcp://{IP}:5000")
+        assert is_near(f"tcp://{IP}:5000")
+        mark.remove()
 
 
 @pytest.fixture

@@ -16,7 +16,6 @@ import random
 import threading
 import time
 import uuid
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -93,8 +92,6 @@ class Calls:
         self._unfinished: dict[Future[Any], OpenCall] = {}
         self._in_flight: dict[str, OpenCall] = {}
         """The unfinished calls that were sent, by id; the oldest first."""
-        self._ended_streams: weakref.WeakValueDictionary[str, Items] = weakref.WeakValueDictionary()
-        """By id. The end of a stream may overtake its items."""
         self._silent = SilentCalls(connection, kvs, self._in_flight, self._deliver, self._fail)
         connection.on_result = self._on_result
 
@@ -463,9 +460,8 @@ class Calls:
             return
         answer = answer_forms.read(value)
         if call is None:
-            if isinstance(answer, cb.Progress) and (items := self._ended_streams.get(id)) is not None:
-                items.add(answer)
-        elif isinstance(answer, bytes):
+            return
+        if isinstance(answer, bytes):
             if len(answer) >= LARGE_BYTES:  # the next one can come as a file
                 self.large_values.serve()
             self._deliver(id, answer)
@@ -489,8 +485,6 @@ class Calls:
             with self._printing:
                 call.printed = call.printed or {}
                 call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
-        if progress.HasField("answer"):
-            self._on_result(call.id, progress.answer)
 
     def _deliver(self, id: str, result: bytes | Lattice) -> None:
         call = self._in_flight.get(id)
@@ -509,8 +503,6 @@ class Calls:
             self._repeat(call, retry)
 
     def _finish(self, call: OpenCall, result: bytes | Lattice | Callable[[], Lattice]) -> None:
-        if call.items is not None:
-            self._ended_streams[call.id] = call.items
         self._in_flight.pop(call.id, None)
         if self._unfinished.pop(call.future, None) is not None:
             call.future.set_result(result)

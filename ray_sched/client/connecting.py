@@ -19,7 +19,6 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.lines import LINES
 from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
 
@@ -89,8 +88,6 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
             ip, relay_port = ports.endpoint(ip, ports.RELAY)
             connection = Connection(ip, local_ip, own_keys, relay_port)
             _greet(connection, timeout_s)
-        if LINES in (group or "").split() and not relay_port and not connection.is_near:
-            connection.use_lines(local_ip)
         kvs = KvsClient(
             kvs_address,
             local_ip,

@@ -18,7 +18,6 @@ import itertools
 import logging
 import math
 import os
-import secrets
 import select
 import threading
 import time
@@ -32,20 +31,12 @@ import zmq
 from ray_sched.client.link import Link
 from ray_sched.client.port_sockets import PortSocket, RelayedPortSocket, take_messages
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.shared_memory import NearMark, is_near
 from ray_sched.wire.codec import ACCEPTED
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.datagrams import (
-    LARGEST_BYTES,
-    PAUSE_S,
-    AnySocket,
-    DatagramSender,
-    DatagramSocket,
-    PlainSocket,
-)
-from ray_sched.wire.lines import AGAIN_S, WANTS_LINES, Lines
-from ray_sched.wire.ports import CALL_PORTS, CONNECT, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
-from ray_sched.wire.readiness import has_message
-from ray_sched.wire.waker import HAS_EPOLL, Selector, Waker
+from ray_sched.wire.ports import CALL_PORTS, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.readiness import HAS_EPOLL, READABLE, Readiness, Socket, Waker, has_message
+from ray_sched.wire.sockets import new_context
 
 log = logging.getLogger(__name__)
 
@@ -53,9 +44,8 @@ READ_ATTEMPTS: Final = 3
 """How often a request that only reads may be sent."""
 IDLE_S: Final = 0.5
 """The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
-HELPED_SLEEP_S: Final = 0.05
+STANDBY_SLEEP_S: Final = 0.05
 """Its shortest sleep while another thread receives."""
-READABLE: Final = getattr(select, "EPOLLIN", 1)
 RESEND_S: Final = 0.01
 """Pause between attempts to send requests while there is no connection."""
 
@@ -92,18 +82,11 @@ class Connection:
         self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
         """Is called with a call's id and its result, or where the result is (see `wire/answer_forms.py`)."""
         self._keys = keys
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context = new_context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
         self._link: Link | None = None
-        self._datagram_sender: DatagramSender | None = None
-        self._datagram_results: DatagramSocket | None = None
-        self._lines: Lines | None = None
-        self._secret = secrets.token_hex()
-        self._ask_at = 0.0
-        """When the scheduler may be asked for lines again."""
-        self._large = 0
-        """The number of the latest request that was too large for a line."""
-        own_sockets: list[zmq.Socket[bytes]] = []
+        self._near: NearMark | None = None
+        own_sockets: list[Socket] = []
         try:
             if relay_port:
                 self._link = self._linked()
@@ -120,10 +103,7 @@ class Connection:
             if keys is not None:
                 self._address = keys.address_with_key(address)
             else:
-                with contextlib.suppress(OSError):
-                    self._datagram_results = DatagramSocket(address)
-                    self._datagram_sender = DatagramSender()
-        self._reply_to = self._address.encode()
+                self._near = NearMark(address)
         self._lock = threading.Lock()
         self._ports: dict[int, PortSocket] = {}
         self._has_unsent = False
@@ -141,27 +121,16 @@ class Connection:
         self._thread_state = _ThreadState()
         self._pid = os.getpid()
         self._wake = Waker()
-        self._wake_fd = self._wake.fileno()
-        self._epoll = select.epoll() if HAS_EPOLL else Selector()
-        self._epoll.register(self._wake_fd, READABLE)
-        self._sockets: dict[int, AnySocket] = {}
-        """The sockets from which messages come, by file descriptor."""
-        self._unread: dict[AnySocket, None] = {}
-        """Sockets that may have messages although their file descriptor is not readable (see `Readiness`)."""
-        for socket in own_sockets:
-            self._watch(socket)
-            self._unread[socket] = None  # what came before does not make the descriptor readable
-        if self._datagram_results is not None:
-            self._watch(self._datagram_results)
-        self._is_helped = threading.Lock()
+        self._readiness = Readiness(own_sockets, self._wake)
+        self._reader_lock = threading.Lock()
         """Held by a thread that receives while it waits. Then the connection's own thread does not receive.
         """
         self._own_epoll: select.epoll | None = None
-        """Wakes the connection's own thread when `_epoll` has something, unless another thread receives.
+        """Wakes the connection's own thread when `_readiness` has something, unless another thread receives.
         Without `epoll`, only the own thread receives."""
-        self._epoll_fd = -1
-        if not isinstance(self._epoll, Selector):
-            self._own_epoll, self._epoll_fd = select.epoll(), self._epoll.fileno()
+        self._epoll_fd = self._readiness.fileno()
+        if HAS_EPOLL:
+            self._own_epoll = select.epoll()
             self._own_epoll.register(self._epoll_fd, READABLE)
         self._thread = threading.Thread(target=self._run, name=f"connection-{host}", daemon=True)
         self._thread.start()
@@ -178,17 +147,7 @@ class Connection:
     @property
     def is_near(self) -> bool:
         """Whether the scheduler runs on this machine, for this user."""
-        return self._datagram_sender is not None and self._datagram_sender.reaches(
-            tcp(self._ip, FUNCTION_CALL)
-        )
-
-    def use_lines(self, local_ip: str) -> None:
-        """Take results on lines, and send calls on them (see `wire/lines.py`). This changes `reply_to`."""
-        with self._lock, contextlib.suppress(OSError):
-            self._lines = Lines(local_ip)
-            self._watch(self._lines)
-            self._address += f"+{self._lines.port}"
-            self._reply_to = self._address.encode()
+        return self._near is not None and is_near(tcp(self._ip, FUNCTION_CALL))
 
     # --- sending ---
 
@@ -218,33 +177,13 @@ class Connection:
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
             heapq.heappush(self._deadlines, (deadline, number))
             frames = [number.to_bytes(8, "little"), b"", *parts]
-            if port in CALL_PORTS and self._send_plainly(port, number, [self._reply_to, *frames]):
-                return
             to = self._ports.get(port) or self._connect(port)
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
                 self._has_unsent = True
-            self._unread[to.socket] = None
+            self._readiness.check(to.socket)
             if to.unsent or timeout_s < IDLE_S or has_message(to.socket):
-                self._wake_thread()
-
-    def _send_plainly(self, port: int, number: int, frames: list[bytes]) -> bool:
-        """Return False if a request has to go over ZeroMQ."""
-        if self._lines is None:
-            datagrams = self._datagram_sender
-            return datagrams is not None and datagrams.send(tcp(self._ip, port), frames)
-        name = f"{self._secret} {port}"
-        # A cancellation must not overtake its call, which may take long to get there.
-        if not self._has_unsent and self._large not in self._requests and self._lines.send(name, frames):
-            return True
-        if sum(map(len, frames)) > LARGEST_BYTES:
-            self._large = number
-        if not self._lines.reaches(name) and (now := time.monotonic()) >= self._ask_at:
-            self._ask_at, asked = now + AGAIN_S, next(self._numbers)
-            request = WANTS_LINES + f"{self._address} {self._secret}".encode()
-            self._ports[CONNECT].send([asked.to_bytes(8, "little"), b"", request])
-            self._unread[self._ports[CONNECT].socket] = None
-        return False
+                self._wake.wake()
 
     def request(
         self, port: int, parts: list[bytes], what: str, timeout_s: float, *, attempts: int = 1
@@ -282,7 +221,7 @@ class Connection:
             return bool(concurrent.futures.wait([replied], None if timeout_s == math.inf else timeout_s).done)
         until = time.monotonic() + timeout_s
         while not replied.done() and (now := time.monotonic()) < until:  # no other thread receives
-            self._receive(min(until, now + HELPED_SLEEP_S))
+            self._receive(min(until, now + STANDBY_SLEEP_S))
         return replied.done()
 
     def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]:
@@ -300,9 +239,9 @@ class Connection:
         with self._lock:
             if self._closed or not self._link.send(address.encode(), [message]):
                 return False
-            self._unread[self._link.socket] = None
+            self._readiness.check(self._link.socket)
             if has_message(self._link.socket):
-                self._wake_thread()
+                self._wake.wake()
         return True
 
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
@@ -311,10 +250,7 @@ class Connection:
         with self._lock:
             if not self._closed:
                 heapq.heappush(self._timers, (due, next(self._numbers), function))
-                self._wake_thread()
-
-    def _wake_thread(self) -> None:
-        self._wake.wake()
+                self._wake.wake()
 
     # --- receiving ---
 
@@ -330,7 +266,7 @@ class Connection:
                 "results: add a callback to the other one, too, or wait in a thread of your own"
             )
         own_epoll = self._own_epoll
-        if self._closed or own_epoll is None or not self._is_helped.acquire(blocking=False):
+        if self._closed or own_epoll is None or not self._reader_lock.acquire(blocking=False):
             return
         try:
             own_epoll.modify(self._epoll_fd, 0)
@@ -341,7 +277,7 @@ class Connection:
             if not self._closed:
                 raise
         finally:
-            self._is_helped.release()
+            self._reader_lock.release()
             self._let_thread_receive(own_epoll)
 
     @contextlib.contextmanager
@@ -355,14 +291,14 @@ class Connection:
             nonlocal timer
             self._receive(0)
             now = time.monotonic()
-            due = now if self._unread else min(self._next_due, now + IDLE_S)
+            due = now if self._readiness.unread else min(self._next_due, now + IDLE_S)
             if not now < timer.when() <= due:
                 timer.cancel()
                 timer = loop.call_at(due, receive)
 
         timer = loop.call_later(0, receive)
         try:
-            with self._is_helped:
+            with self._reader_lock:
                 self._own_epoll.modify(self._epoll_fd, 0)
                 loop.add_reader(self._epoll_fd, receive)
                 yield
@@ -374,8 +310,8 @@ class Connection:
     def _let_thread_receive(self, own_epoll: select.epoll) -> None:
         try:
             own_epoll.modify(self._epoll_fd, READABLE)
-            if self._unread or self._next_due < self._sleeps_until:
-                self._wake_thread()
+            if self._readiness.unread or self._next_due < self._sleeps_until:
+                self._wake.wake()
         except (OSError, ValueError):
             return  # the connection was closed
 
@@ -388,12 +324,14 @@ class Connection:
                 if self._own_epoll is None:
                     self._receive(self._sleeps_until)
                     continue
-                shortest_s = HELPED_SLEEP_S if self._is_helped.locked() else 0.0
-                self._own_epoll.poll(max(shortest_s, 0.0 if self._unread else self._sleeps_until - now))
-                if not self._is_helped.locked():
+                shortest_s = STANDBY_SLEEP_S if self._reader_lock.locked() else 0.0
+                self._own_epoll.poll(
+                    max(shortest_s, 0.0 if self._readiness.unread else self._sleeps_until - now)
+                )
+                if not self._reader_lock.locked():
                     self._receive(0)
-                    if self._is_helped.locked():  # by a thread that may wait for what was received just now
-                        self._wake_thread()
+                    if self._reader_lock.locked():  # by a thread that may wait for what was received just now
+                        self._wake.wake()
         except Exception:
             log.exception("a client's connection failed, and with it all of its requests")
         finally:
@@ -401,9 +339,7 @@ class Connection:
 
     def _receive(self, until: float) -> None:
         """Wait for messages and timers until this time at the latest, and handle them."""
-        began = time.monotonic()
-        sleep_s = 0 if self._unread else max(0.0, min(until, self._next_due) - began)
-        ready = self._epoll.poll(sleep_s)
+        polled = self._readiness.poll(max(0.0, min(until, self._next_due) - time.monotonic()))
         now = time.monotonic()
         messages: list[list[bytes]] = []
         replies: list[tuple[_Request | None, list[bytes]]] = []
@@ -411,20 +347,12 @@ class Connection:
             self._next_due = math.inf
             if self._has_unsent:
                 self._send_unsent()
-            unread, self._unread = self._unread, {}
-            for fd, _ in ready:
-                if fd == self._wake_fd:
-                    self._wake.clear()
-                else:
-                    unread[self._sockets[fd]] = None
-            # Before a time-out, all messages are read: the reply may be among them.
-            is_alone = now - began > PAUSE_S and not (self._deadlines and self._deadlines[0][0] <= now)
-            for socket in unread:
-                if take_messages(socket, messages, is_alone):
-                    self._unread[socket] = None
+            for socket in self._readiness.take(polled)[0]:
+                if take_messages(socket, messages):
+                    self._readiness.check(socket)
             if self._link is not None and messages:
                 messages = self._link.take(messages)
-                self._unread[self._link.socket] = None  # it may have sent something
+                self._readiness.check(self._link.socket)  # it may have sent something
             for message in messages:
                 if len(message) == 2:
                     self._results_read.append(message)
@@ -465,7 +393,7 @@ class Connection:
             for port in waiting:
                 if port.send(next(iter(port.unsent.values()))):
                     port.unsent.popitem(last=False)
-                    self._unread[port.socket] = None
+                    self._readiness.check(port.socket)
                 else:
                     self._next_due = time.monotonic() + RESEND_S
                     blocked.add(port)
@@ -490,7 +418,7 @@ class Connection:
             self._next_due = min(self._next_due, self._timers[0][0])
         # While messages are unread, the replies may be among them: this process was busy, not the scheduler.
         while (
-            not self._unread
+            not self._readiness.unread
             and self._deadlines
             and (self._deadlines[0][0] <= now or self._deadlines[0][1] not in self._requests)
         ):
@@ -534,9 +462,9 @@ class Connection:
 
     # --- opening and closing ---
 
-    def _bind(self, ip: str) -> zmq.Socket[bytes]:
+    def _bind(self, ip: str) -> Socket:
         try:
-            socket: zmq.Socket[bytes] = self._context.socket(zmq.PULL)
+            socket: Socket = self._context.socket(zmq.PULL)
             socket.linger = 0
             socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
             if self._keys is not None:
@@ -560,7 +488,7 @@ class Connection:
         if self._link is not None:
             relayed = self._ports[port] = RelayedPortSocket(self._link, port)
             return relayed
-        socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
+        socket: Socket = self._context.socket(zmq.DEALER)
         socket.linger = 0
         # Without a connection, requests wait in `unsent`. ZeroMQ would send them even after their time-out.
         socket.setsockopt(zmq.IMMEDIATE, 1)
@@ -573,20 +501,15 @@ class Connection:
             socket.close(0)
             raise NotRunningError(f"cannot connect to {tcp(self._ip, port)}: {error}") from error
         connected = self._ports[port] = PortSocket(socket)
-        self._watch(socket)
+        self._readiness.add(socket)
         return connected
-
-    def _watch(self, socket: AnySocket) -> None:
-        fd = socket.fileno() if isinstance(socket, PlainSocket) else int(socket.getsockopt(zmq.FD))
-        self._sockets[fd] = socket
-        self._epoll.register(fd, READABLE)
 
     def close(self, timeout_s: float = 5.0) -> None:
         """End all requests without a reply with NotRunningError. Can be called again."""
         with self._lock:
             if not self._closed:
                 self._closed = True
-                self._wake_thread()
+                self._wake.wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(timeout_s)
 
@@ -599,13 +522,9 @@ class Connection:
             if self._link is not None:
                 self._link.close()
             self._context.destroy(0)
-            if self._datagram_results is not None:
-                self._datagram_results.close()
-            if self._datagram_sender is not None:
-                self._datagram_sender.close()
-            if self._lines is not None:
-                self._lines.close()
-            self._epoll.close()
+            if self._near is not None:
+                self._near.remove()
+            self._readiness.close()
             if self._own_epoll is not None:
                 self._own_epoll.close()
             self._wake.close()

@@ -8,7 +8,7 @@ import threading
 
 from ray_sched.client.options import Options
 from ray_sched.file_transfers import FileServer
-from ray_sched.wire.datagrams import shared_folder
+from ray_sched.shared_memory import shared_folder
 
 
 class LargeValues:

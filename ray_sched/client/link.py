@@ -34,11 +34,6 @@ OPTIONS: Final = {
     "MAXMSGSIZE": MAX_MESSAGE_BYTES,
     "RECONNECT_IVL_MAX": 1000,
     "CONNECT_TIMEOUT": 3000,
-    # A broken connection is noticed after half a minute. Routers keep an idle one open.
-    "TCP_KEEPALIVE": 1,
-    "TCP_KEEPALIVE_IDLE": 15,
-    "TCP_KEEPALIVE_INTVL": 5,
-    "TCP_KEEPALIVE_CNT": 3,
     "TCP_MAXRT": 30_000,
 }
 

@@ -8,8 +8,7 @@ from typing import Final
 import zmq
 
 from ray_sched.client.link import Link
-from ray_sched.wire.datagrams import AnySocket, PlainSocket
-from ray_sched.wire.readiness import has_message
+from ray_sched.wire.readiness import Socket, has_message
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
 
 BATCH: Final = 256
@@ -19,7 +18,7 @@ BATCH: Final = 256
 class PortSocket:
     """The connection to a port of the scheduler."""
 
-    def __init__(self, socket: zmq.Socket[bytes]) -> None:
+    def __init__(self, socket: Socket) -> None:
         self.socket = socket
         self.unsent: OrderedDict[int, list[bytes]] = OrderedDict()
         """Requests that ZeroMQ has not taken yet, by number."""
@@ -46,19 +45,10 @@ class RelayedPortSocket(PortSocket):
         return self._link.has_room and self._link.send(self._port, frames)
 
 
-def take_messages(socket: AnySocket, messages: list[list[bytes]], is_alone: bool) -> bool:
-    """Add up to `BATCH` waiting messages to the list. Return whether there may be more.
-
-    `is_alone`: there probably is a single message.
-    """
-    is_plain = isinstance(socket, PlainSocket)
-    for number in range(BATCH):
-        if is_plain and not number:
-            pass  # its descriptor is readable only if there is a message
-        elif (is_plain and is_alone) or not has_message(socket):
+def take_messages(socket: Socket, messages: list[list[bytes]]) -> bool:
+    """Add up to `BATCH` waiting messages to the list. Return whether there may be more."""
+    for _ in range(BATCH):
+        if not has_message(socket):
             return False
-        try:
-            messages.append(receive(socket))
-        except zmq.Again:
-            return False
+        messages.append(receive(socket))
     return True

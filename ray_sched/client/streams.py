@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
@@ -22,8 +22,6 @@ from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS, parse
 T = TypeVar("T")
 REPORT_S: Final = 2.0
 """The executor gets a report at least this often."""
-LOST_S: Final = 120.0
-"""An item is lost if it has not come so long after a later one, or after the end."""
 
 
 class Items:
@@ -33,12 +31,13 @@ class Items:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._unread: dict[int, bytes] = {}
-        self._read = self._reported = self._unreported_bytes = 0
+        self._unread: deque[bytes] = deque()
+        self._is_broken = False
+        """Whether an item was lost, because a connection broke."""
+        self._received = self._read = self._reported = self._unreported_bytes = 0
         self.executor = ""
         """Empty until an item has come."""
         self._wake: Callable[[], object] = lambda: None
-        self._missed_at = 0.0
         self.abandon: Callable[[], None] = lambda: None
         """Ends the future."""
 
@@ -47,9 +46,10 @@ class Items:
         future.add_done_callback(lambda _: self._wake())
 
     def add(self, progress: cb.Progress) -> None:
-        if not progress.HasField("item"):
-            return
-        self._unread[progress.number] = progress.item
+        if progress.number == self._received:
+            self._unread.append(progress.item)
+            self._received += 1
+        self._is_broken |= progress.number > self._received
         if not self.executor:
             self.executor = progress.source
             self._connection.call_later(REPORT_S, self._keep_reporting)
@@ -62,7 +62,7 @@ class Items:
             self._wake = changed.set
             with nesting.waiting():
                 while not self._is_ready():
-                    changed.wait(REPORT_S)
+                    changed.wait()
                     changed.clear()
         return self._pop()
 
@@ -81,11 +81,8 @@ class Items:
         self._wake = wake
         try:
             while not self._is_ready():
-                timer = loop.call_later(REPORT_S, wake) if self._missed_at else None
                 await changed
                 changed = loop.create_future()
-                if timer is not None:
-                    timer.cancel()
         finally:
             self._wake = lambda: None
         return self._pop()
@@ -99,16 +96,10 @@ class Items:
     def _is_ready(self) -> bool:
         """Raises TimedOutError if the next item is lost."""
         is_done = self.future.done()
-        if self._read in self._unread or (is_done and self._read >= self._count()):
-            return True
-        if is_done or self._unread:
-            self._missed_at = self._missed_at or time.monotonic()
-            if time.monotonic() - self._missed_at > LOST_S:
-                self.close()
-                raise TimedOutError(
-                    f"item {self._read} of {self.future.what} was lost on the way: call it again"
-                )
-        return False
+        if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
+            self.close()
+            raise TimedOutError(f"item {self._read} of {self.future.what} was lost on the way: call it again")
+        return is_done or bool(self._unread)
 
     def _count(self) -> int:
         try:
@@ -117,9 +108,9 @@ class Items:
             return 0
 
     def _pop(self) -> bytes | None:
-        item = self._unread.pop(self._read, None)
+        item = self._unread.popleft() if self._unread else None
         if item is not None:
-            self._read, self._missed_at = self._read + 1, 0.0
+            self._read += 1
             self._unreported_bytes += len(item)
             if (
                 2 * (self._read - self._reported) >= MAX_UNREAD_ITEMS

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
-from ray_sched.wire.datagrams import address_path
+from ray_sched.shared_memory import address_path
 
 
 def runtime_file(config: Config, name: str) -> Path:

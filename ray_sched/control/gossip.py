@@ -26,7 +26,7 @@ from ray_sched.observe.metrics import Sample
 from ray_sched.wire import internal_pb2, ports, shared_pb2
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.sockets import PushSockets
+from ray_sched.wire.sockets import Channels, new_context
 
 log = logging.getLogger(__name__)
 
@@ -88,8 +88,8 @@ class GossipActor:
     # --- updates to peers ---
 
     def _run(self) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        out = PushSockets(context, MAX_PEERS, keys=Keys.of_group(self._config.security.curve))
+        context = new_context()
+        out = Channels(context, MAX_PEERS, keys=Keys.of_group(self._config.security.curve))
         while not self._stopping.wait(self._config.gossip.period_s):
             try:
                 self._peers = self._find_peers(context)
@@ -128,7 +128,7 @@ class GossipActor:
                 log.info("group=%s did not give its address: %s", group, error)
         return [host for host, store in self._groups.values() if store == self._config.kvs_host]
 
-    def _send_updates(self, out: PushSockets) -> None:
+    def _send_updates(self, out: Channels) -> None:
         timeout_s = self._config.constants.answer_timeout_s
         try:
             dags = self._scheduler.get("dag_functions", timeout_s=timeout_s)

@@ -9,15 +9,13 @@ import threading
 from collections import Counter
 from typing import Any, Final
 
-import zmq
-
 from ray_sched.cluster.actor_process import prepare_process
 from ray_sched.config import Config
 from ray_sched.core.arrivals import ArrivalBatch, PeriodStatistics
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.relay import Relay
 from ray_sched.wire import internal_pb2, ports
-from ray_sched.wire.sockets import PushSockets
+from ray_sched.wire.sockets import Channels, new_context
 
 log = logging.getLogger(__name__)
 
@@ -57,8 +55,8 @@ class StatsActor:
         self._thread.join(self._config.threads_stop_timeout_s)
 
     def _run(self) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        out = PushSockets(context, 1)
+        context = new_context()
+        out = Channels(context, 1)
         while not self._stopping.wait(self._config.constants.stats_period_s):
             with self._lock:
                 report = self._period.report()

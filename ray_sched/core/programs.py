@@ -24,9 +24,9 @@ GONE_S: Final = 30.0
 """Time in which a program can come back after its connection was closed."""
 ROUNDS_S: Final = (0.0, 2.0, 5.0)
 """After `GONE_S`: when its calls are cancelled. Functions may make further calls until they are stopped."""
-TCP_TIMEOUT_S: Final = 900.0
-"""TCP closes a connection if the other side does not confirm a message for this time. A computer that sleeps
-does not. So this does not mean that the program has died."""
+TCP_TIMEOUT_S: Final = 600.0
+"""TCP closes a connection if the other side is silent for longer than this, as a computer is that sleeps. So
+this does not mean that the program has died."""
 MAX_NAMES: Final = 1000
 CANCELS_S: Final = 1.0
 """Calls of a cancelled program are also cancelled if they begin up to this time later, because some are on

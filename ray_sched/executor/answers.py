@@ -194,7 +194,7 @@ class Answers:
     def _reply(self, to: Destination, value: bytes) -> bool:
         """Send a reply to a caller. Returns False if its connection does not take it."""
         if self._prints is not None and self._prints.open:
-            value = self._prints.with_answer(to.call_id, value)
+            self._prints.end(to.call_id)
         try:
             self._outbox.send(to.reply_to, to.call_id.encode(), value)
         except (BadMessageError, NoResourcesError):

@@ -9,7 +9,7 @@ import zmq
 
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.sockets import PushSockets
+from ray_sched.wire.sockets import Channels
 
 EVICTED_LINGER_MS: Final = 1000
 
@@ -24,7 +24,7 @@ class Outbox:
         self, context: zmq.Context[zmq.Socket[bytes]], connections: int, keys: Keys | None = None
     ) -> None:
         # Peers choose the addresses, and looking up a host name would block all messages.
-        self._sockets = PushSockets(
+        self._sockets = Channels(
             context, connections, host_names=False, keys=keys, evicted_linger_ms=EVICTED_LINGER_MS
         )
         self._lock = threading.RLock()  # a destructor may print while this thread sends
@@ -38,10 +38,6 @@ class Outbox:
             sent = self._sockets.send(address, *parts)
         if not sent:
             raise NoResourcesError(f"{address} is not taking more messages")
-
-    def is_near(self, address: str) -> bool:
-        """Return whether the receiver runs on this machine."""
-        return self._sockets.is_near(address)
 
     def close(self, linger_ms: int) -> None:
         """Close all sockets. Messages that wait in them are sent within `linger_ms`, or dropped."""

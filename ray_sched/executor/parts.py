@@ -11,8 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-import zmq
-
 from ray_sched.client import nesting
 from ray_sched.client.future import payload_of
 from ray_sched.cluster.runtime_folder import runtime_file, runtime_folder
@@ -54,7 +52,7 @@ from ray_sched.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.sockets import make_room
+from ray_sched.wire.sockets import make_room, new_context
 
 MAX_WAITING: Final = 100_000
 """Schedules, and triggers, that may wait for each other."""
@@ -142,7 +140,7 @@ class Parts:
         self.stopping = threading.Event()
         self.load = ExecutorLoad()
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context = new_context()
         self.outbox = Outbox(self._context, make_room(self._context), keys)
         self.prints = Prints(self.outbox, self.place)
         self.generators = Generators(self.outbox, self.place)

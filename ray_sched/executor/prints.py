@@ -1,7 +1,6 @@
 """Sends what functions print and log to their callers, and keeps it for `ray-sched logs`.
 
-Each line is sent at once, because the process may end right after it. The result may overtake these
-messages, so the latest lines come with it once more.
+Each line is sent at once, because the process may end right after it.
 """
 
 from __future__ import annotations
@@ -76,8 +75,8 @@ class _Output:
         number, self._left_out = self._left_out, 0
         return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
 
-    def message(self, lines: list[str], **fields: Any) -> bytes:
-        progress = cb.Progress(source=self.source, number=self.count - len(lines), lines=lines, **fields)
+    def message(self, lines: list[str]) -> bytes:
+        progress = cb.Progress(source=self.source, number=self.count - len(lines), lines=lines)
         return answer_forms.running(progress)
 
 
@@ -130,18 +129,6 @@ class Prints:
             if lines := output.write(text):
                 self._send(output, output.message(lines))
 
-    def end(self, call_id: str) -> None:
-        """Send the last lines of a call, unless they went with its result."""
-        if (output := self._close(call_id)) is not None:
-            self._send(output, output.message([*output.lines], is_last=True))
-
-    def with_answer(self, call_id: str, answer: bytes) -> bytes:
-        """Return the answer to a call together with its last lines."""
-        output = self._close(call_id)
-        if output is None or not output.request.prints:
-            return answer
-        return output.message([*output.lines], is_last=True, answer=answer)
-
     def of(self, call_id: str) -> list[str]:
         """Return what a call has printed here, in all its attempts."""
         wanted = first_id(call_id)
@@ -149,17 +136,18 @@ class Prints:
             running = [output for id, output in self.open.items() if first_id(id) == wanted]
             return self._kept.get(wanted, "").splitlines() + [line for each in running for line in each.lines]
 
-    def _close(self, call_id: str) -> _Output | None:
+    def end(self, call_id: str) -> None:
+        """Send the last lines of a call, and keep all of them."""
         with self._lock:
             output = self.open.pop(call_id, None)
             if output is not None:
-                output.write("", is_last=True)
+                if lines := output.write("", is_last=True):
+                    self._send(output, output.message(lines))
                 id, text = first_id(call_id), "".join(f"{line}\n" for line in output.lines)
                 self._kept[id] = self._kept.get(id, "") + text
                 self._kept_bytes += len(text)
                 while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
                     self._kept_bytes -= len(self._kept.popitem(last=False)[1])
-            return output
 
     def _send(self, output: _Output, message: bytes) -> None:
         to = output.request.answer_to

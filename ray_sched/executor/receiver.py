@@ -8,7 +8,6 @@ import os
 import select
 import socket as sockets
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Container, Sequence, Sized
 from typing import Final
@@ -33,9 +32,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.datagrams import PAUSE_S, AnySocket, DatagramSocket, PlainSocket
 from ray_sched.wire.ports import EXECUTOR, Layout
-from ray_sched.wire.readiness import Readiness, has_message
+from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
 from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, receive
 
 logger = logging.getLogger(__name__)
@@ -96,8 +94,6 @@ class Receiver:
         self._inbox = inbox
         self._emit = emit
         self._warnings = RateLimitedWarnings(logger)
-        self._lock = threading.Lock()
-        """Protects the wake-up descriptor."""
         self._receiving = threading.Lock()
         """The thread that receives holds it."""
         self._is_wanted = False
@@ -106,12 +102,12 @@ class Receiver:
         """Whether another thread handles the events meanwhile."""
         self._reading_messages = threading.Lock()
         self._closed = False
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._takers: dict[AnySocket, Callable[[bytes], None]] = {}
-        self._monitors: dict[AnySocket, Connections] = {}
+        self._wake = Waker()
+        self._takers: dict[Socket, Callable[[bytes], None]] = {}
+        self._monitors: dict[Socket, Connections] = {}
         """The monitors of the ports for calls."""
-        self._calls: list[AnySocket] = []
-        self._work: list[AnySocket] = []
+        self._calls: list[Socket] = []
+        self._work: list[Socket] = []
         """All sockets except that of user messages, which is always read."""
         self._messages: zmq.Socket[bytes]
         """The socket of user messages."""
@@ -121,12 +117,10 @@ class Receiver:
         """Whether the socket was not read until it was empty."""
         self._received = 0
         """Messages since `receive` was called."""
-        self._was_idle = True
-        """Whether there was a pause before these messages."""
-        self._large: deque[tuple[AnySocket, list[bytes]]] = deque()
+        self._large: deque[tuple[Socket, list[bytes]]] = deque()
         """Large messages. Each is parsed in a `receive` of its own."""
         self._process = os.getpid()
-        self._left: dict[AnySocket, None] = {}
+        self._left: dict[Socket, None] = {}
         """Sockets with messages that were not wanted when they arrived."""
         self._readiness: Readiness | None = None
         work: dict[int, Callable[[bytes], None]] = {
@@ -154,12 +148,6 @@ class Receiver:
                     admits=ports[base].admits,
                 )
                 self._takers[socket] = take
-                if keys is None and base in work:
-                    with contextlib.suppress(OSError):  # without shared memory, all comes over ZeroMQ
-                        datagrams = DatagramSocket(f"tcp://{ip}:{layout.port(base, tid)}")
-                        self._takers[datagrams] = take
-                        self._work.append(datagrams)
-                        self._calls.append(datagrams)
                 if base == layout.user_message:
                     self._messages = socket
                     self._messages_changed.register(int(socket.getsockopt(zmq.FD)), select.EPOLLIN)
@@ -184,9 +172,7 @@ class Receiver:
 
     def wake(self) -> None:
         """Make a thread that receives return soon. Any thread may call this."""
-        with self._lock:
-            if not self._closed:
-                os.eventfd_write(self._wake, 1)
+        self._wake.wake()
 
     def receive(self, timeout_s: float, *, calls: bool, control: bool, pending: Sized = ()) -> None:
         """Wait for messages, and emit their events. May return earlier without any.
@@ -246,12 +232,8 @@ class Receiver:
                 del self._left[socket]
                 self._readiness.check(socket)
         self._received = 0
-        began = time.monotonic()
         sockets, woken = self._readiness.wait(timeout_s)
-        self._was_idle = time.monotonic() - began > PAUSE_S
-        if woken:
-            os.eventfd_read(self._wake)
-        elif not sockets and timeout_s:
+        if not woken and not sockets and timeout_s:
             self._readiness.check_all()  # in case an event was missed
         try:
             self._read(sockets, unwanted)
@@ -259,14 +241,14 @@ class Receiver:
             self._readiness.check_all()  # unread sockets are not reported again
             raise
 
-    def _read(self, sockets: list[AnySocket], unwanted: Container[AnySocket]) -> None:
+    def _read(self, sockets: list[Socket], unwanted: Container[Socket]) -> None:
         """Receive from these sockets, except from unwanted ones."""
         assert self._readiness is not None
         if len(sockets) > 1:
             sockets.sort(key=self._order.__getitem__)
         for socket in sockets:
             if socket in unwanted:
-                if self._readiness.leave(socket):
+                if has_message(socket):  # this resets its descriptor
                     self._left[socket] = None
                 continue
             if socket is self._messages:
@@ -280,12 +262,10 @@ class Receiver:
             if not is_empty:
                 self._readiness.check(socket)
 
-    def _receive_batch(self, socket: AnySocket) -> bool:
+    def _receive_batch(self, socket: Socket) -> bool:
         """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
         for number in range(BATCH):
             try:
-                if number == 1 and self._was_idle and isinstance(socket, PlainSocket):
-                    return True  # run this call before looking for more
                 if number == 1 and not has_message(socket):
                     return True
                 parts = receive(socket)
@@ -310,7 +290,7 @@ class Receiver:
             self._handle(self._messages, parts)
         return False
 
-    def _handle(self, socket: AnySocket, parts: list[bytes]) -> None:
+    def _handle(self, socket: Socket, parts: list[bytes]) -> None:
         try:
             if len(parts) != 1:
                 raise BadMessageError(f"a message of {len(parts)} parts: send one")
@@ -322,21 +302,20 @@ class Receiver:
     def close(self) -> None:
         """Close the ports, also if the context is ending. May be called again."""
         self.wake()
-        with self._receiving, self._reading_messages, self._lock:
+        with self._receiving, self._reading_messages:
             if self._closed:
                 return
             self._closed = True
             for socket in [*self._takers, *self._monitors]:
-                if not isinstance(socket, PlainSocket):
-                    with contextlib.suppress(zmq.ContextTerminated):
-                        socket.disable_monitor()
+                with contextlib.suppress(zmq.ContextTerminated):
+                    socket.disable_monitor()
                 socket.close(0)
             if self._readiness is not None:
                 self._readiness.close()
             self._messages_changed.close()
-            os.close(self._wake)
+            self._wake.close()
 
-    def _on_connections(self, monitor: AnySocket) -> bool:
+    def _on_connections(self, monitor: Socket) -> bool:
         """Count reconnections. Messages may have been lost when the old connection broke."""
         for _ in range(BATCH):
             try:

@@ -13,8 +13,6 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-import zmq
-
 from ray_sched.config import Config
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.management import ManagementReports
@@ -26,7 +24,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import kinds
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
-from ray_sched.wire.sockets import PushSockets
+from ray_sched.wire.sockets import Channels, new_context
 
 logger = logging.getLogger(__name__)
 
@@ -78,10 +76,10 @@ class Reports:
         """What the last status contained besides the load."""
         self._serialized_state = b""
         self._lock = threading.Lock()
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._sockets = PushSockets(self._context, SOCKETS, host_names=False, keys=keys)
+        self._context = new_context()
+        self._sockets = Channels(self._context, SOCKETS, host_names=False, keys=keys)
         # The management node does not use CURVE.
-        self._mgmt = PushSockets(self._context, SOCKETS, host_names=False)
+        self._mgmt = Channels(self._context, SOCKETS, host_names=False)
         self._warnings = RateLimitedWarnings(logger)
         self._for_mgmt = ManagementReports(ip, tid, self._type)
         self._closed = False
@@ -179,7 +177,7 @@ class Reports:
         for address in self._schedulers:
             self._push(address, message)
 
-    def _push(self, address: str, message: bytes, sockets: PushSockets | None = None) -> None:
+    def _push(self, address: str, message: bytes, sockets: Channels | None = None) -> None:
         if self._closed:
             return
         try:

@@ -16,7 +16,7 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
-from ray_sched import file_transfers, shared_files
+from ray_sched import file_transfers, shared_files, shared_memory
 from ray_sched.client import spans
 from ray_sched.client.remote_errors import kind_of, parts_of, place_of
 from ray_sched.client.state import set_lattice
@@ -420,7 +420,7 @@ class Runner:
         caller = to.reply_to if to is not None and not to.is_stored else ""
         by_name = is_private(request.function) and to is not None and not to.is_stored
         is_large = bool(caller) and may_be_large(result)
-        is_near = is_large and self._outbox.is_near(caller)
+        is_near = is_large and shared_memory.is_near(caller)
         with self._unlocked:
             if is_near or (is_large and request.origin):
                 value = pickled(partial(to_value, shares=True, by_name=by_name), unwrapped(result))

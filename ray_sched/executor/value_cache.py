@@ -29,7 +29,7 @@ from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.timestamps import timestamp_of
-from ray_sched.wire.datagrams import address_path
+from ray_sched.shared_memory import address_path
 
 SMALL_BYTES: Final = 1 << 12
 SETTLED_S: Final = 1.0

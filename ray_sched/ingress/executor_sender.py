@@ -24,7 +24,7 @@ from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.codec import in_batches
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import Layout, tcp
-from ray_sched.wire.sockets import PushSockets, make_room
+from ray_sched.wire.sockets import Channels, make_room
 
 HELD: Final = (CALL, SCHEDULE, TRIGGER)
 """Kinds of message that are held, in the order in which they are sent. Pins are not held: the Policy notices
@@ -72,9 +72,9 @@ class ExecutorSender:
     ) -> None:
         most = make_room(context)
         # No host names, because looking one up would block the loop.
-        self._sockets = PushSockets(context, most, host_names=False, keys=keys)
+        self._sockets = Channels(context, most, host_names=False, keys=keys)
         # An unpin that waits in a socket for a lost executor would reach its successor, after the new pin.
-        self._connected = PushSockets(context, most, host_names=False, keys=keys, only_connected=True)
+        self._connected = Channels(context, most, host_names=False, keys=keys, only_connected=True)
         self._layout = layout
         self._drop = drop
         self._reports: list[Report] = []

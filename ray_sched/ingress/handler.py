@@ -64,8 +64,6 @@ from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
 
-MAX_REASON: Final = 700
-"""The reasons for all calls of a message have to fit into one datagram."""
 MAX_SENT_AT_ONCE: Final = 200
 """Waiting calls that are sent before the loop looks at its ports again."""
 
@@ -261,7 +259,7 @@ class CallHandler:
                     reply = refusal(error)
                     count_refusal(self.counts, reply)
                     response.refused.add(response_id=call.id).MergeFromString(reply.body)
-                    response.reasons.append(reply.reason[:MAX_REASON])
+                    response.reasons.append(reply.reason)
         self.send_waiting(now)
         if not response.refused:
             return None if self.replies.accept_later(peer) else response.SerializeToString()

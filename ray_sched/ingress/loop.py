@@ -15,7 +15,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -34,7 +34,7 @@ from ray_sched.core.updates import Update
 from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.call_log import CallLog
-from ray_sched.ingress.connections import Connections
+from ray_sched.ingress.connections import KEEP_ALIVE_PROBES, Connections
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
@@ -53,13 +53,12 @@ from ray_sched.ingress.request_ports import (
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.record_file import PendingRecords
+from ray_sched.shared_memory import NearMark
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.datagrams import AnySocket, DatagramSocket, PlainSocket
-from ray_sched.wire.lines import LINES, WANTS_LINES, Lines
-from ray_sched.wire.readiness import Readiness
-from ray_sched.wire.sockets import bind, receive_request, refuses
+from ray_sched.wire.readiness import Readiness, Socket
+from ray_sched.wire.sockets import KEEP_ALIVE, bind, new_context, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
 
 log = logging.getLogger(__name__)
@@ -78,8 +77,6 @@ POLL_S: Final = 0.02
 IDLE_POLL_S: Final = 1.0
 """The same while nothing else is due."""
 SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_small)
-MAX_ASKED: Final = 200
-"""Bytes of an address and a secret."""
 PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
 
 
@@ -107,18 +104,15 @@ class IngressLoop:
         self._stopping = threading.Event()
         self._turns = Histogram("turn")
 
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context = new_context()
         self._keys = Keys.of_group(config.security.curve)
         self._authenticator = Authenticator(self._context, self._keys)
         self.out = ExecutorSender(self._context, config.ports, self.counts.drop, self._keys)
         self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
         self._lost_call_checks = LostCallChecks(config, self._scheduler, self._on_checked)
         self._handlers: Handlers = {}
-        self._lines: dict[int, Lines] = {}
-        """For each port of calls."""
-        sockets: list[tuple[ports.Port, AnySocket]] = []
         try:
-            sockets += self._bind()
+            sockets = {port: self._bound(port) for port in ports.SCHEDULER}
             now = time.monotonic()
             self._files = Files(  # they belong to the process that has the ports
                 CallLog(runtime_file(config, "calls"), config.constants.call_log_bytes, now),
@@ -129,7 +123,7 @@ class IngressLoop:
                 config, self, self._files, self.out, self._events, self.counts, random.SystemRandom(), now
             )
         except BaseException:
-            self._close(socket for _, socket in sockets)
+            self._close()
             raise
         self.executors = calls.executors
         self._forwarding = RequestForwarding(
@@ -141,9 +135,10 @@ class IngressLoop:
             calls.requests,
             calls.on_registered,
         )
-        for port, socket in sockets:
+        for port, socket in sockets.items():
             (self._serve if port.has_replies else self._listen)(port.number, socket)
-        self._readiness = Readiness(self._handlers, self.mailbox.fd)
+        self._readiness = Readiness(self._handlers, self.mailbox.waker)
+        self._near = NearMark(ports.tcp(config.address, ports.FUNCTION_CALL))
         self._thread = threading.Thread(target=self._run, name="ingress-loop", daemon=True)
 
     def start(self) -> None:
@@ -196,30 +191,17 @@ class IngressLoop:
 
     # --- the loop ---
 
-    def _bind(self) -> Iterator[tuple[ports.Port, AnySocket]]:
-        for port in ports.SCHEDULER:
-            yield port, self._bound(zmq.ROUTER if port.has_replies else zmq.PULL, port)
-            if self._keys is None and port.number in (*ports.CALL_PORTS, ports.STATUS):
-                with contextlib.suppress(OSError):  # without shared memory, everything comes over ZeroMQ
-                    yield port, DatagramSocket(ports.tcp(self._config.address, port.number))
-            if self._keys is None and port.number in ports.CALL_PORTS:
-                with contextlib.suppress(OSError):
-                    self._lines[port.number] = Lines()
-                    yield port, self._lines[port.number]
-
-    def _serve(self, port: int, socket: AnySocket) -> None:
+    def _serve(self, port: int, socket: Socket) -> None:
         """Handle the requests of a port."""
         handlers: dict[int, Callable[[bytes, Peer, float], AnyReply | None]] = {
             ports.CONNECT: self._on_connect,
             ports.FUNCTION_CALL: self.calls.on_call,
             ports.DAG_CALL: self.calls.on_dag_call,
         }
-        if not isinstance(socket, PlainSocket):
-            socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
+        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handle = handlers.get(port) or partial(self._forwarding.forward, port)
-        receive: Callable[[AnySocket], list[bytes]] = receive_request
+        receive: Callable[[Socket], list[bytes]] = receive_request
         if port == ports.CONNECT:
-            assert not isinstance(socket, PlainSocket)
             self._connections = Connections(socket)
             self._handlers[self._connections.events] = self._on_connections_closed
             receive = self._connections.receive_request
@@ -227,7 +209,7 @@ class IngressLoop:
             handle, self._limit(port), self.counts, self.counts.drop, self.calls.save_calls, receive
         )
 
-    def _listen(self, port: int, socket: AnySocket) -> None:
+    def _listen(self, port: int, socket: Socket) -> None:
         """Handle the messages that are pushed to a port."""
         handlers: dict[int, Callable[[bytes, float], None]] = {
             ports.CALL_QUEUE: self.calls.on_queued_call,
@@ -240,16 +222,17 @@ class IngressLoop:
             port, handlers[port], self._limit(port), self.counts, self.counts.drop
         )
 
-    def _bound(self, kind: int, port: ports.Port) -> zmq.Socket[bytes]:
+    def _bound(self, port: ports.Port) -> Socket:
         return bind(
             self._context,
-            kind,
+            zmq.ROUTER if port.has_replies else zmq.PULL,
             self._config.address,
             port.number,
             PORT_HOLDERS,
             max_message_bytes=self._limit(port.number).hard_bytes,
             keys=self._keys,
             admits=port.admits,
+            keep_alive_probes=KEEP_ALIVE_PROBES if port.number == ports.CONNECT else KEEP_ALIVE["KEEPCNT"],
         )
 
     def _limit(self, port: int) -> Limit:
@@ -304,17 +287,15 @@ class IngressLoop:
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
-            self._close(self._handlers)
+            self._near.remove()
+            self._close()
 
     def _is_busy(self) -> bool:
         """Return whether something is due soon, even if no messages come."""
         return bool(self.calls.is_due or len(self._forwarding) or self._events.is_due or self.out.is_due)
 
-    def _close(self, sockets: Iterable[AnySocket]) -> None:
+    def _close(self) -> None:
         """Free the ports."""
-        for socket in sockets:
-            if isinstance(socket, PlainSocket):
-                socket.close()
         self._authenticator.close()
         self._context.destroy(0)
 
@@ -329,22 +310,18 @@ class IngressLoop:
             self.calls.programs.reported(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
             self.calls.programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
-        elif body.startswith(WANTS_LINES):
-            address, _, secret = parse_text("lines", body[len(WANTS_LINES) :][:MAX_ASKED]).partition(" ")
-            for port, lines in self._lines.items():
-                lines.open(address, [f"{secret} {port}".encode()])
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self.calls.table.executors.values()
             # A group without executors may wait for original ones.
             is_ours = all(e.is_ours for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
-            about = " ".join([self._versions, *[ONLY_OURS] * is_ours, *[LINES] * bool(self._lines)])
+            about = " ".join([self._versions, *[ONLY_OURS] * is_ours])
             self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply
 
-    def _on_connections_closed(self, events: AnySocket, now: float) -> bool:
+    def _on_connections_closed(self, events: Socket, now: float) -> bool:
         for connection in self._connections.closed():
             self.calls.programs.closed(connection, now)
         return False

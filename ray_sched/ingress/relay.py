@@ -27,7 +27,7 @@ from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import ports
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import CLIENTS, FROM_EXECUTORS, FROM_GROUP, MAX_VALUE_BYTES
-from ray_sched.wire.readiness import Readiness
+from ray_sched.wire.readiness import Readiness, Socket, Waker
 from ray_sched.wire.relay_protocol import (
     FROM_ROUTING,
     FROM_SCHEDULER,
@@ -46,8 +46,9 @@ from ray_sched.wire.sockets import (
     DONTWAIT,
     DONTWAIT_SNDMORE,
     HIGH_WATER_MARK,
-    PushSockets,
+    Channels,
     bind,
+    new_context,
     receive,
     receive_request,
     send_part,
@@ -69,8 +70,6 @@ SERVERS: Final = 64
 """Addresses to which the relay is connected for others: servers of the store, and clients to reach."""
 STORAGE_PORTS: Final = range(ports.KVS_STORAGE, ports.KVS_ROUTING)
 ROUTING_PORTS: Final = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
-
-Socket = zmq.Socket[bytes]
 
 
 class _Client:
@@ -96,7 +95,7 @@ class Relay:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._context: zmq.Context[Socket] = zmq.Context()
+        self._context = new_context()
         self._context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
         self._keys = Keys.of_group(config.security.curve)
         self._authenticator = Authenticator(self._context, self._keys)
@@ -113,7 +112,7 @@ class Relay:
             with contextlib.suppress(zmq.ZMQError):
                 self._server.bind(ports.tcp(config.ports.address("127.0.0.1"), ports.RELAY))
         self._server.setsockopt(zmq.ROUTER_MANDATORY, 1)  # an error shows that a client is gone
-        self._out = PushSockets(self._context, SERVERS, host_names=False, keys=self._keys)
+        self._out = Channels(self._context, SERVERS, host_names=False, keys=self._keys)
         self._clients: dict[bytes, _Client] = {}
         """By the session's id."""
         self._by_peer: dict[bytes, _Client] = {}
@@ -122,7 +121,7 @@ class Relay:
         self._servers = {ports.tcp(config.kvs_host, port) for port in (*ROUTING_PORTS, ports.KVS_STORAGE)}
         self._warnings = RateLimitedWarnings(log)
         self._stopping = False
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake = Waker()
         self._readiness = Readiness([self._server], self._wake)
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="relay", daemon=True)
 
@@ -134,10 +133,10 @@ class Relay:
         if self._stopping:
             return
         self._stopping = True
-        os.eventfd_write(self._wake, 1)
+        self._wake.wake()
         self._thread.join(timeout_s)
         if not self._thread.is_alive():
-            os.close(self._wake)
+            self._wake.close()
 
     def __len__(self) -> int:
         """The number of sessions."""
@@ -153,7 +152,7 @@ class Relay:
                     if socket is self._server:
                         self._receive_from_clients()
                     elif socket in self._owners:  # else it was closed just now
-                        self._receive_for_client(socket)  # type: ignore[arg-type]
+                        self._receive_for_client(socket)
                 if (now := time.monotonic()) >= next_sweep:
                     next_sweep = now + SWEEP_S
                     self._sweep(now)

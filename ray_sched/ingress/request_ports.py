@@ -17,8 +17,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
-from ray_sched.wire.datagrams import AnySocket, PlainSocket
-from ray_sched.wire.readiness import has_message
+from ray_sched.wire.readiness import Socket, has_message
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, receive_request, send_part
 
 log = logging.getLogger(__name__)
@@ -29,18 +28,14 @@ REPLIES_TOGETHER: Final = 16
 """Replies that are sent together at most. One by one, each would wake ZeroMQ's thread. But many would keep
 that thread and the clients waiting. So a turn first sends half as many as it usually has, and then more."""
 
-PAUSE_S: Final = 0.0001
-"""After a longer pause, there probably is a single request. Looking for more takes as long as choosing an
-executor. A `PlainSocket` will be readable again if there are more."""
-
 Drop = Callable[[str, object], None]
 """Count and log a message that is ignored: its kind, and why."""
-Handlers = dict[Any, Callable[[AnySocket, float], bool]]
+Handlers = dict[Any, Callable[[Socket, float], bool]]
 """By socket: a function that handles its messages, given the monotonic time, and returns True if there may be
 more."""
 
 
-Peer = tuple[AnySocket, list[bytes], bool]
+Peer = tuple[Socket, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
 AnyReply = Reply | bytes
 """Bytes if there is no reason: making a named tuple takes longer, and each request needs a reply."""
@@ -84,8 +79,8 @@ def request_handler(
     counts: Counter[str],
     drop: Drop,
     before_replies: Callable[[], None] = lambda: None,
-    receive_request: Callable[[AnySocket], list[bytes]] = receive_request,
-) -> Callable[[AnySocket, float], bool]:
+    receive_request: Callable[[Socket], list[bytes]] = receive_request,
+) -> Callable[[Socket, float], bool]:
     """Return the function for a ROUTER socket with REQ peers.
 
     `handle` returns the reply, or None if it comes later. `before_replies` is called before each group of
@@ -100,19 +95,16 @@ def request_handler(
         replies.clear()
 
     usual = 1.0  # requests in a turn, on average
-    before = 0.0  # time of the last turn
 
-    def on_readable(socket: AnySocket, now: float) -> bool:
-        nonlocal usual, before
-        is_alone = now - before > PAUSE_S and isinstance(socket, PlainSocket)
-        before = now
+    def on_readable(socket: Socket, now: float) -> bool:
+        nonlocal usual
         together = min(int(usual / 2 + 0.9), REPLIES_TOGETHER // 2)
         last = int(usual)
         replied = False
         replies: list[tuple[Peer, AnyReply]] = []
         for number in range(MAX_MESSAGES):
             try:
-                if number == last and (is_alone or not has_message(socket)):
+                if number == last and not has_message(socket):
                     exhausted = True
                     break
                 frames = receive_request(socket)
@@ -163,11 +155,11 @@ def request_handler(
 
 def push_handler(
     port: int, handle: Callable[[bytes, float], None], limit: Limit, counts: Counter[str], drop: Drop
-) -> Callable[[AnySocket, float], bool]:
+) -> Callable[[Socket, float], bool]:
     """Return the function for a PULL socket."""
     max_bytes = limit.max_bytes
 
-    def on_readable(socket: AnySocket, now: float) -> bool:
+    def on_readable(socket: Socket, now: float) -> bool:
         for number in range(MAX_MESSAGES):
             try:
                 if number == 1 and not has_message(socket):
@@ -196,9 +188,6 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> bool:
     """Send a reply. Returns False if too many messages wait at its receiver: then it can be sent later."""
     socket, envelope, wants_reason = peer
     body, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
-    if isinstance(socket, PlainSocket):
-        parts = [*envelope[1:], body, reason.encode()] if wants_reason else [*envelope[1:], body]
-        return socket.send(envelope[0].decode(), parts) or not socket.reaches(envelope[0].decode())
     try:
         for part in envelope:
             send_part(socket, part, DONTWAIT_SNDMORE)

@@ -37,9 +37,9 @@ from ray_sched.wire.ports import (
     MAX_VALUE_BYTES,
     MGMT_PORTS,
 )
+from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
-from ray_sched.wire.sockets import PushSockets, bind_pull, is_taken, receive_batch
-from ray_sched.wire.waker import Waker
+from ray_sched.wire.sockets import Channels, bind_pull, is_taken, new_context, receive_batch
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class KvsClient:
     ) -> None:
         self._timeout_s = timeout_s
         self._timestamps = Timestamps()
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context = new_context()
         self._keys = keys
         self._authenticator = Authenticator(self._context, keys)
         self._wake = Waker()
@@ -131,7 +131,7 @@ class KvsClient:
         self._submitted: deque[Task] = deque()
         self._on_done: dict[Operation, OnDone] = {}
         """What to call when an operation in flight is done."""
-        self._servers = PushSockets(self._context, MAX_SERVER_SOCKETS, keys=keys)
+        self._servers = Channels(self._context, MAX_SERVER_SOCKETS, keys=keys)
         self._warnings = RateLimitedWarnings(logger)
         self._lock = threading.Lock()
         self._closed = False
@@ -300,24 +300,21 @@ class KvsClient:
         return future.result()
 
     def _run(self) -> None:
-        poller = zmq.Poller()
-        for source in (*self._sockets, self._wake.fileno()):
-            poller.register(source, zmq.POLLIN)
+        readiness = Readiness(self._sockets, self._wake)
         try:
             while not self._closed:
                 due = self._exchange.next_due()
-                timeout_ms = None if due is None else max(0, int((due - time.monotonic()) * 1000) + 1)
-                ready = dict(poller.poll(timeout_ms))
-                if self._wake.fileno() in ready:
-                    self._wake.clear()
+                ready, woken = readiness.wait(None if due is None else max(0.0, due - time.monotonic()))
+                if woken:
                     while self._submitted:
                         self._tasks.begin(self._submitted.popleft())
                 while self._relayed:
                     self._on_answer(*self._relayed.popleft())
-                for socket, origin in self._sockets.items():
-                    if socket in ready:
-                        for answer in receive_batch(socket):
-                            self._on_answer(origin, answer)
+                for socket in ready:
+                    for answer in receive_batch(socket):
+                        self._on_answer(self._sockets[socket], answer)
+                    if has_message(socket):
+                        readiness.check(socket)
                 self._carry_out(self._exchange.tick(time.monotonic()))
         except Exception:
             logger.exception("The key-value client failed, and so does everything that it was doing.")
@@ -325,6 +322,7 @@ class KvsClient:
             with self._lock:
                 self._closed = True
                 self._wake.close()
+            readiness.close()
             self._servers.close()
             self._authenticator.close()
             self._context.destroy(0)

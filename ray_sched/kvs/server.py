@@ -13,7 +13,6 @@ from __future__ import annotations
 import heapq
 import itertools
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -35,7 +34,8 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, MAX_VALUE_BYTES, tcp
-from ray_sched.wire.sockets import PushSockets, bind_pull, make_room, receive_batch
+from ray_sched.wire.readiness import Readiness, Waker, has_message
+from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class KvsServer:
         self._written: list[str] = []
         """The keys with waiting requests that the current batch has written."""
         self._numbers = itertools.count()
-        self._wake = -1
+        self._wake: Waker
         self._stopping = False
         self._thread: threading.Thread | None = None
 
@@ -93,7 +93,7 @@ class KvsServer:
         """Raises PortTakenError, ConfigError, KvsError, and what opening the store raises."""
         if self._thread is not None:
             raise KvsError("the key-value server was started already")
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        context = new_context()
         connections = make_room(context)
         self._authenticator = Authenticator(context, self._keys)
         try:
@@ -108,7 +108,7 @@ class KvsServer:
             self._authenticator.close()
             context.destroy(0)
             raise
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake = Waker()
         self._thread = threading.Thread(
             target=self._serve,
             args=(context, connections, routing, storage),
@@ -133,12 +133,12 @@ class KvsServer:
         if self._thread is None or self._stopping:
             return
         self._stopping = True
-        os.eventfd_write(self._wake, 1)
+        self._wake.wake()
         self._thread.join(timeout_s)
         if self._thread.is_alive():
             logger.warning("The key-value server on %s did not stop within %s s.", self.ip, timeout_s)
         else:
-            os.close(self._wake)
+            self._wake.close()
 
     def stats(self) -> dict[str, int]:
         """Return the counters, the number of keys, and about how many bytes they take. Thread-safe."""
@@ -152,28 +152,28 @@ class KvsServer:
         storage: zmq.Socket[bytes],
     ) -> None:
         # Clients choose these addresses. Looking up a host name would delay everybody's answers.
-        clients = PushSockets(context, connections, host_names=False, keys=self._keys)
-        poller = zmq.Poller()
-        for source in (*routing, storage, self._wake):
-            poller.register(source, zmq.POLLIN)
+        clients = Channels(context, connections, host_names=False, keys=self._keys)
+        readiness = Readiness([*routing, storage], self._wake)
         try:
             while not self._stopping:
-                left_s = self._waits[0][0] - time.monotonic() if self._waits else None
-                timeout_ms = None if left_s is None else max(0, int(left_s * 1000) + 1)
-                ready = dict(poller.poll(0 if self._clean_up() else timeout_ms))
+                left_s = max(0.0, self._waits[0][0] - time.monotonic()) if self._waits else None
+                ready, _ = readiness.wait(0.0 if self._clean_up() else left_s)
                 for socket in routing:
                     if socket in ready:
                         self._answer(clients, self._name_servers, receive_batch(socket))
                 requests = receive_batch(storage, BATCH, BATCH_BYTES) if storage in ready else []
                 self._answer(clients, self._apply, requests)  # without requests, too: others may be due
+                for socket in filter(has_message, ready):
+                    readiness.check(socket)
         finally:
+            readiness.close()
             self._changes.close()
             clients.close()
             self._authenticator.close()
             context.destroy(0)
 
     def _answer(
-        self, clients: PushSockets, handle: Callable[[list[bytes]], list[Answer]], messages: list[bytes]
+        self, clients: Channels, handle: Callable[[list[bytes]], list[Answer]], messages: list[bytes]
     ) -> None:
         try:
             for address, answer in handle(messages):
@@ -366,7 +366,7 @@ class KvsServer:
         self._counts["bad_messages"] += 1
         self._warnings.add("The key-value server dropped a bad message", reason)
 
-    def _send(self, clients: PushSockets, address: str, answer: bytes) -> None:
+    def _send(self, clients: Channels, address: str, answer: bytes) -> None:
         try:
             sent = clients.send(address, answer)
         except BadMessageError as error:

@@ -12,6 +12,7 @@ from starlette.types import ASGIApp
 
 from ray_sched.config import PAGE_PORT
 from ray_sched.errors import ConfigError, PortTakenError
+from ray_sched.wire.sockets import keep_alive
 
 MOST_PAGES: Final = 100
 """How many ports are tried, if `web.port` is the default one."""
@@ -20,8 +21,6 @@ IDLE_S: Final = 620
 our close and get status 502. Caddy keeps idle connections for 120 s, Google's load balancers for 600 s."""
 MAX_HEAD_BYTES: Final = 256 * 1024
 """Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""
-_KEEP_ALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
-"""A dead peer is noticed after 30 s. TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE."""
 
 
 def create_server(app: ASGIApp) -> uvicorn.Server:
@@ -57,7 +56,7 @@ def listening(host: str, port: int) -> socket.socket:
         # Only with the protocol given does asyncio set TCP_NODELAY; without that, answers take 40 ms.
         created = socket.socket(proto=socket.IPPROTO_TCP)
         created.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _keep_alive(created)
+        keep_alive(created)
         try:
             created.bind((host, candidate))
             created.listen()  # at once: until then, others can bind the same port
@@ -72,11 +71,3 @@ def listening(host: str, port: int) -> socket.socket:
         f"port {port} (web page) on {host} is taken; stop the process that `ss -ltnp` shows there, or choose "
         "another port with the setting web.port"
     )
-
-
-def _keep_alive(listener: socket.socket) -> None:
-    """Turn on TCP keep-alive. Accepted connections inherit it."""
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _KEEP_ALIVE.items():
-        if hasattr(socket, name):
-            listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

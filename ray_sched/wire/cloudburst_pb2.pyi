@@ -226,22 +226,18 @@ class FunctionCall(_message.Message):
     def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., takes_batch: bool = ..., function: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("source", "number", "item", "lines", "is_last", "answer", "has_files")
+    __slots__ = ("source", "number", "item", "lines", "has_files")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ITEM_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
-    IS_LAST_FIELD_NUMBER: _ClassVar[int]
-    ANSWER_FIELD_NUMBER: _ClassVar[int]
     HAS_FILES_FIELD_NUMBER: _ClassVar[int]
     source: str
     number: int
     item: bytes
     lines: _containers.RepeatedScalarFieldContainer[str]
-    is_last: bool
-    answer: bytes
     has_files: bool
-    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_last: bool = ..., answer: _Optional[bytes] = ..., has_files: bool = ...) -> None: ...
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., has_files: bool = ...) -> None: ...
 
 class Results(_message.Message):
     __slots__ = ("ids", "values")

@@ -75,7 +75,6 @@ SCHEDULER: Final = (
 )
 REQUEST_PORTS: Final = tuple(port.number for port in SCHEDULER if port.has_replies)
 CALL_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
-"""Clients also reach them without ZeroMQ (`datagrams.py`, `lines.py`)."""
 PUSH_PORTS: Final = tuple(port.number for port in SCHEDULER if not port.has_replies)
 
 # The management node.

@@ -1,15 +1,26 @@
-"""Waiting for many ZeroMQ sockets at once, at a cost that does not grow with their number."""
+"""Waiting for many ZeroMQ sockets at once, and waking the thread that waits.
+
+Linux has `epoll` and `eventfd`. macOS and Windows have neither, and only clients run there.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import select
+import selectors
+import socket as sockets
+import threading
 from collections.abc import Iterable
 from typing import Final
 
 import zmq
 import zmq.backend
 
-from ray_sched.wire.datagrams import AnySocket, PlainSocket
+HAS_EPOLL: Final = hasattr(select, "epoll") and hasattr(os, "eventfd")
+READABLE: Final = getattr(select, "EPOLLIN", 1)
+
+Socket = zmq.Socket[bytes]
 
 _get_option: Final = zmq.backend.Socket.get
 """`socket.getsockopt` without its conversion to enumerations, which takes longer than the call."""
@@ -17,75 +28,137 @@ _EVENTS: Final = int(zmq.EVENTS)
 _POLLIN: Final = int(zmq.POLLIN)
 
 
-def has_message(socket: AnySocket) -> bool:
+def has_message(socket: Socket) -> bool:
     """Return whether a message can be received. Trying to receive costs three times as much if there
     is none."""
-    if isinstance(socket, PlainSocket):
-        return socket.has_message()
     return bool(int(_get_option(socket, _EVENTS)) & _POLLIN)
 
 
+class Waker:
+    """A file descriptor that is readable from `wake` to `clear`. Any thread may call `wake`, at any time."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a destructor may wake while this thread does
+        """Prevents a write to a closed descriptor, whose number may be in use again."""
+        self._is_closed = False
+        self._pair = None if HAS_EPOLL else sockets.socketpair()
+        for end in self._pair or ():
+            end.setblocking(False)
+        self._fd = self._pair[0].fileno() if self._pair else os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def wake(self) -> None:
+        with self._lock:
+            if self._is_closed:
+                return
+            if self._pair is None:
+                os.eventfd_write(self._fd, 1)
+                return
+            with contextlib.suppress(BlockingIOError):  # it is readable already
+                self._pair[1].send(b"1")
+
+    def clear(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # another thread has cleared it
+            if self._pair is None:
+                os.eventfd_read(self._fd)
+            else:
+                self._pair[0].recv(1 << 16)
+
+    def close(self) -> None:
+        with self._lock:
+            if self._pair is None and not self._is_closed:
+                os.close(self._fd)
+            self._is_closed = True
+            for end in self._pair or ():
+                end.close()
+
+
+class _Selector:
+    """Does what `select.epoll` does for descriptors to read."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.DefaultSelector()
+
+    def register(self, fd: int, events: int) -> None:
+        self._selector.register(fd, selectors.EVENT_READ)
+
+    def unregister(self, fd: int) -> None:
+        self._selector.unregister(fd)
+
+    def poll(self, timeout: float | None) -> list[tuple[int, int]]:
+        return [(key.fd, events) for key, events in self._selector.select(timeout)]
+
+    def fileno(self) -> int:
+        return -1
+
+    def close(self) -> None:
+        self._selector.close()
+
+
 class Readiness:
-    """Finds the sockets that may have messages.
+    """Finds the sockets that may have messages, at a cost that does not grow with their number.
 
     The file descriptor of a ZeroMQ socket becomes readable once after something happened to the socket.
     Sending or receiving resets it, even if messages are left. So the caller has to read a socket until it is
     empty, and to call `check` for sockets that it used otherwise. (See ZMQ_FD in the ZeroMQ manual.)
-
-    A `PlainSocket` is readable as long as it has messages.
     """
 
-    def __init__(self, sockets: Iterable[AnySocket], wake_fd: int) -> None:
-        self._epoll = select.epoll()
-        self._by_fd: dict[int, AnySocket] = {}
-        self._to_check: dict[AnySocket, None] = {}
-        self._left: set[PlainSocket] = set()
+    def __init__(self, sockets: Iterable[Socket], waker: Waker) -> None:
+        self._epoll = select.epoll() if HAS_EPOLL else _Selector()
+        self._by_fd: dict[int, Socket] = {}
+        self.unread: dict[Socket, None] = {}
+        """Sockets that may have messages although their descriptors are not readable."""
         for socket in sockets:
             self.add(socket)
-        self._epoll.register(wake_fd, select.EPOLLIN)
-        self._wake_fd = wake_fd
+        self._waker = waker
+        self._wake_fd = waker.fileno()
+        self._epoll.register(self._wake_fd, READABLE)
 
-    def add(self, socket: AnySocket) -> None:
-        fd = socket.fileno() if isinstance(socket, PlainSocket) else int(socket.getsockopt(zmq.FD))
+    def fileno(self) -> int:
+        """Return a descriptor that is readable when `poll` has something; -1 without `epoll`."""
+        return self._epoll.fileno()
+
+    def add(self, socket: Socket) -> None:
+        fd = int(socket.getsockopt(zmq.FD))
         self._by_fd[fd] = socket
-        self._epoll.register(fd, select.EPOLLIN)
-        self._to_check[socket] = None
+        self._epoll.register(fd, READABLE)
+        self.unread[socket] = None
 
-    def remove(self, socket: zmq.Socket[bytes]) -> None:
+    def remove(self, socket: Socket) -> None:
         """Forget a socket that is going to be closed."""
         fd = int(socket.getsockopt(zmq.FD))
         del self._by_fd[fd]
         self._epoll.unregister(fd)
-        self._to_check.pop(socket, None)
+        self.unread.pop(socket, None)
 
-    def check(self, socket: AnySocket) -> None:
+    def check(self, socket: Socket) -> None:
         """Return this socket from the next `wait`."""
-        self._to_check[socket] = None
-        if socket in self._left:
-            self._left.remove(socket)
-            self._epoll.modify(socket.fileno(), select.EPOLLIN)
+        self.unread[socket] = None
 
     def check_all(self) -> None:
-        self._to_check.update(dict.fromkeys(self._by_fd.values()))
+        self.unread.update(dict.fromkeys(self._by_fd.values()))
 
-    def wait(self, timeout_s: float) -> tuple[list[AnySocket], bool]:
-        """Return the sockets to read, and whether the wake-up descriptor is readable."""
-        ready, self._to_check = self._to_check, {}
+    def wait(self, timeout_s: float | None) -> tuple[list[Socket], bool]:
+        """Return the sockets to read, and whether the waker was woken."""
+        return self.take(self.poll(timeout_s))
+
+    def poll(self, timeout_s: float | None) -> list[tuple[int, int]]:
+        """The first half of `wait`. It changes nothing, so other threads may use the sockets meanwhile."""
+        return self._epoll.poll(0 if self.unread else timeout_s)
+
+    def take(self, polled: list[tuple[int, int]]) -> tuple[list[Socket], bool]:
+        """The second half of `wait`."""
+        ready, self.unread = self.unread, {}
         woken = False
-        for fd, _ in self._epoll.poll(0 if ready else timeout_s):
+        for fd, _ in polled:
             if fd == self._wake_fd:
+                self._waker.clear()
                 woken = True
             else:
                 ready[self._by_fd[fd]] = None
         return list(ready), woken
-
-    def leave(self, socket: AnySocket) -> bool:
-        """Do not return this socket until `check` is called for it. Returns whether it has a message."""
-        if isinstance(socket, PlainSocket):
-            self._left.add(socket)
-            self._epoll.modify(socket.fileno(), 0)
-            return True
-        return has_message(socket)  # this resets the descriptor
 
     def close(self) -> None:
         self._epoll.close()

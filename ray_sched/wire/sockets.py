@@ -1,4 +1,7 @@
-"""ZeroMQ sockets: receiving without waiting, PUSH sockets by address, and bound ports.
+"""ZeroMQ, the one transport of messages: contexts, receiving without waiting, channels, and bound ports.
+
+A sender has one connection to each peer, so its messages arrive in order. Messages are lost only if that
+connection breaks.
 
 Some functions call pyzmq's backend directly: its convenience methods take longer than the sending itself.
 """
@@ -23,9 +26,8 @@ import zmq.backend
 
 from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.datagrams import AnySocket, DatagramSender, PlainSocket
-from ray_sched.wire.lines import Lines
 from ray_sched.wire.ports import tcp
+from ray_sched.wire.readiness import Socket
 
 HIGH_WATER_MARK: Final = 10_000
 """How many messages may wait in a socket."""
@@ -40,6 +42,29 @@ MAX_LINGERING: Final = 32
 MONITOR_EVENT: Final = struct.Struct("=HI")
 """The first part of a monitor's message: the event, and usually the connection's file descriptor."""
 
+KEEP_ALIVE: Final = {"KEEPIDLE": 15, "KEEPINTVL": 5, "KEEPCNT": 3}
+"""TCP probes a connection after 15 idle seconds, so that firewalls do not forget it. It closes the connection
+after three probes without an answer, 5 s apart."""
+
+
+def new_context() -> zmq.Context[Socket]:
+    """Return a context whose sockets keep their connections alive."""
+    context: zmq.Context[Socket] = zmq.Context()
+    context.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    options = zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL, zmq.TCP_KEEPALIVE_CNT
+    for option, value in zip(options, KEEP_ALIVE.values(), strict=True):
+        context.setsockopt(option, value)
+    return context
+
+
+def keep_alive(connection: sockets.socket) -> None:
+    """Do the same for a TCP socket outside of ZeroMQ. A listener's connections inherit it."""
+    connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_KEEPALIVE, 1)
+    for name, value in KEEP_ALIVE.items():
+        if (option := getattr(sockets, f"TCP_{name}", None)) is not None:  # macOS lacks the first
+            connection.setsockopt(sockets.IPPROTO_TCP, option, value)
+
+
 # --- sending and receiving ---
 
 DONTWAIT: Final = int(zmq.DONTWAIT)
@@ -51,10 +76,8 @@ receive_part: Final = zmq.backend.Socket.recv
 """
 
 
-def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
+def receive(socket: Socket, *first: bytes) -> list[bytes]:
     """Return all parts of the next message, after the parts in `first`. Raises zmq.Again if there is none."""
-    if isinstance(socket, PlainSocket):
-        return socket.receive()
     frames = [*first]
     while True:
         # A `Frame` takes twice as long as bytes, but knows whether it is the last part.
@@ -64,16 +87,12 @@ def receive(socket: AnySocket, *first: bytes) -> list[bytes]:
             return frames
 
 
-def receive_request(socket: AnySocket) -> list[bytes]:
+def receive_request(socket: Socket) -> list[bytes]:
     """As `receive`, for a ROUTER socket: its first part, the sender's identity, is never the last one."""
-    if isinstance(socket, PlainSocket):
-        return socket.receive()
     return receive(socket, receive_part(socket, DONTWAIT))
 
 
-def receive_batch(
-    socket: zmq.Socket[bytes], most: int = BATCH, most_bytes: float = float("inf")
-) -> list[bytes]:
+def receive_batch(socket: Socket, most: int = BATCH, most_bytes: float = float("inf")) -> list[bytes]:
     """Return waiting messages, until there are `most` or they have `most_bytes`.
 
     They should have one part; of others, return the last.
@@ -94,8 +113,8 @@ _KEY: Final = r"(?:/([0-9a-f]{64})|\+\d{1,5})?"
 LITERAL_ADDRESS: Final = re.compile(
     r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|\d{1,3}(?:\.\d{1,3}){3}):(\d{1,5})" + _KEY
 )
-"""IP address, port, and the port's public key if the group uses CURVE (see `curve`), or else a client's
-port for lines (see `lines`)."""
+"""IP address, port, and the port's public key if the group uses CURVE (see `curve`). Clients of 0.2 may add
+`+PORT`, which is ignored."""
 ADDRESS: Final = re.compile(r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|[A-Za-z0-9._-]{1,253}):(\d{1,5})" + _KEY)
 """The same, or with a host name."""
 REFUSAL_S: Final = 3.0
@@ -129,7 +148,7 @@ def check_response_address(address: str) -> None:
     )
 
 
-def make_room(context: zmq.Context[zmq.Socket[bytes]]) -> int:
+def make_room(context: zmq.Context[Socket]) -> int:
     """Let a new context have as many sockets as this process may open files for, and return their number."""
     import resource  # Windows has none, and only needs few sockets
 
@@ -139,9 +158,10 @@ def make_room(context: zmq.Context[zmq.Socket[bytes]]) -> int:
     return most
 
 
-class PushSockets:
-    """PUSH sockets by address. The least recently used one is evicted when there are too many. Not
-    thread-safe.
+class Channels:
+    """One channel, a PUSH socket, for each peer's address. Not thread-safe.
+
+    The least recently used one is evicted when there are too many.
 
     Args:
         limit: How many sockets are kept.
@@ -153,7 +173,7 @@ class PushSockets:
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
+        context: zmq.Context[Socket],
         limit: int,
         *,
         host_names: bool = True,
@@ -167,13 +187,11 @@ class PushSockets:
         self._keys = keys
         self._evicted_linger_ms = evicted_linger_ms
         self._only_connected = only_connected
-        self._datagrams = DatagramSender() if keys is None and not only_connected else None
-        self._lines: Lines | None = None
         self._evicted_at: deque[float] = deque(maxlen=MAX_LINGERING)
         """When the latest lingering sockets were evicted."""
         self._freed_at = -math.inf
         """When a socket was closed because there were no files for another one."""
-        self._sockets: OrderedDict[str, tuple[zmq.Socket[bytes], float]] = OrderedDict()
+        self._sockets: OrderedDict[str, tuple[Socket, float]] = OrderedDict()
         """Each socket with the time at which it was opened."""
 
     def __len__(self) -> int:
@@ -185,15 +203,6 @@ class PushSockets:
         Returns False if the socket's queue is full or the process has no room for another socket. Raises
         BadMessageError if the address is not valid.
         """
-        if self._lines is not None and self._lines.send(address, parts):
-            return True
-        if self._datagrams is not None:
-            if self._datagrams.send(address, parts):
-                return True
-            if "+" in address and not self._datagrams.reaches(address):
-                with contextlib.suppress(OSError):
-                    self._lines = self._lines or Lines()
-                    self._lines.open(address)
         socket = self._socket(address)
         if socket is None:
             return False
@@ -208,27 +217,16 @@ class PushSockets:
     def send_all(self, address: str, messages: Sequence[bytes]) -> int:
         """Send messages of one part in order. Returns how many the socket took."""
         sent = 0
-        if self._datagrams is not None:
-            for message in messages:
-                if not self._datagrams.send(address, (message,)):
-                    break
-                sent += 1
-            else:
-                return sent
         socket = self._socket(address)
         if socket is None:
             return sent
         try:
-            for message in messages[sent:]:
+            for message in messages:
                 send_part(socket, message, DONTWAIT)
                 sent += 1
         except zmq.Again:
             pass
         return sent
-
-    def is_near(self, address: str) -> bool:
-        """Return whether the receiver runs on this machine, for this user."""
-        return self._datagrams is not None and self._datagrams.reaches(address)
 
     def has_room(self, address: str) -> bool:
         """Return whether the address's socket takes another message. True if there is no socket yet."""
@@ -246,15 +244,10 @@ class PushSockets:
 
     def close(self, linger_ms: int = 0) -> None:
         """Close all sockets. They may go on sending what waits in them for `linger_ms`."""
-        if self._datagrams is not None:
-            self._datagrams.close()
-        if self._lines is not None:
-            self._lines.close()
-            self._lines = None
         while self._sockets:
             self._sockets.popitem()[1][0].close(linger_ms)
 
-    def _socket(self, address: str) -> zmq.Socket[bytes] | None:
+    def _socket(self, address: str) -> Socket | None:
         found = self._sockets.get(address)
         if found is None:
             socket = self._connect(address)
@@ -264,14 +257,14 @@ class PushSockets:
         self._sockets.move_to_end(address)
         return found[0]
 
-    def _connect(self, address: str) -> zmq.Socket[bytes] | None:
+    def _connect(self, address: str) -> Socket | None:
         parts = self._pattern.fullmatch(address)
         if parts is None or not 0 < int(parts[2]) < 1 << 16 or (parts[3] and self._keys is None):
             raise BadMessageError(f"{address[:300]!r} is not an address like tcp://127.0.0.1:6460")
         if len(self._sockets) >= self._limit:
             self._evict(self._linger_ms())
         try:
-            socket: zmq.Socket[bytes] = self._context.socket(zmq.PUSH)
+            socket: Socket = self._context.socket(zmq.PUSH)
         except zmq.ZMQError:
             # No files are left. The evicted socket will free some soon, so others need not be closed.
             if time.monotonic() - self._freed_at > FREE_S:
@@ -321,15 +314,13 @@ def is_taken(ip: str, port: int) -> bool:
     return False
 
 
-def bind_pull(
-    context: zmq.Context[zmq.Socket[bytes]], ip: str, port: int, holders: str, **options: Any
-) -> zmq.Socket[bytes]:
+def bind_pull(context: zmq.Context[Socket], ip: str, port: int, holders: str, **options: Any) -> Socket:
     """As `bind`, for a PULL socket."""
     return bind(context, zmq.PULL, ip, port, holders, **options)
 
 
 def bind(
-    context: zmq.Context[zmq.Socket[bytes]],
+    context: zmq.Context[Socket],
     kind: int,
     ip: str,
     port: int,
@@ -338,17 +329,19 @@ def bind(
     max_message_bytes: int = -1,
     keys: Keys | None = None,
     admits: str = "",
-) -> zmq.Socket[bytes]:
+    keep_alive_probes: int = KEEP_ALIVE["KEEPCNT"],
+) -> Socket:
     """Return a socket that is bound to a port of one IP address.
 
     With `keys` it is encrypted, and only the domain `admits` may connect (see `curve`). Raises
     PortTakenError, which names `holders` as possible owners of the port, or ConfigError if this machine does
     not have the address.
     """
-    socket: zmq.Socket[bytes] = context.socket(kind)
+    socket: Socket = context.socket(kind)
     socket.linger = 0
     socket.rcvhwm = socket.sndhwm = HIGH_WATER_MARK
     socket.setsockopt(zmq.MAXMSGSIZE, max_message_bytes)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, keep_alive_probes)
     if keys is not None:
         keys.bind(socket, admits)
     try:

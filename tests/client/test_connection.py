@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 import zmq
@@ -15,9 +15,8 @@ import zmq
 from ray_sched.client import connection as module
 from ray_sched.client.connection import Connection
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, TimedOutError
-from ray_sched.wire.datagrams import DatagramSocket
-from ray_sched.wire.ports import FUNCTION_CALL
-from tests.waiting import WAIT_S
+from ray_sched.wire.readiness import has_message
+from tests.waiting import WAIT_S, eventually
 
 IP = "127.0.4.31"
 LOCAL_IP = "127.0.4.32"
@@ -202,15 +201,14 @@ def test_an_address_of_another_machine_is_refused() -> None:
         Connection(IP, "192.0.2.1")
 
 
-def test_a_reply_that_came_while_the_program_was_busy_is_in_time(connection: Connection, monkeypatch) -> None:
-    monkeypatch.setattr(module, "PAUSE_S", -1.0)  # each message seems to be the only one
+def test_a_reply_that_came_while_the_program_was_busy_is_in_time(connection: Connection, server) -> None:
     is_busy, may_go_on, replies = threading.Event(), threading.Event(), queue.Queue()
     connection.on_result = lambda call_id, value: is_busy.set() or may_go_on.wait(WAIT_S)
-    with closing(DatagramSocket(f"tcp://{IP}:{FUNCTION_CALL}")) as scheduler:
-        assert scheduler.send(connection.reply_to, [b"id", b"first result"]) and is_busy.wait(WAIT_S)
-        connection.send_request(FUNCTION_CALL, [b"call"], "call", 0.0, replies.put)
-        _, number, *_ = scheduler.receive()
-        assert scheduler.send(connection.reply_to, [b"id", b"second result"])
-        assert scheduler.send(connection.reply_to, [number, b"", b"accepted"])
+    with executor(connection) as results:
+        results.send_multipart([b"id", b"first result"])
+        assert is_busy.wait(WAIT_S)
+        connection.send_request(PORT, [b"call"], "call", 0.0, replies.put)
+        server.send_multipart([*server.recv_multipart()[:-1], b"accepted"])
+        eventually(lambda: has_message(connection._ports[PORT].socket), "the reply has arrived")
         may_go_on.set()
         assert replies.get(timeout=WAIT_S) == [b"accepted"]

@@ -13,7 +13,7 @@ import pytest
 import ray_sched
 from ray_sched.client.port_probe import listening
 from ray_sched.cluster.runtime_folder import runtime_folder
-from ray_sched.wire.datagrams import shared_folder
+from ray_sched.shared_memory import shared_folder
 from tests.commands import run
 from tests.waiting import eventually
 

@@ -16,7 +16,7 @@ from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, Outcome
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
-from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, PushSockets, make_room
+from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, make_room
 from tests.waiting import WAIT_S, eventually
 
 HOST = "127.0.12.11"
@@ -227,7 +227,7 @@ def test_a_connection_that_is_replaced_still_sends_its_messages(sender: Sender) 
     addresses = [tcp(HOST, 7000 + number) for number in range(40)]
     for address in addresses:
         sink.bind(address)
-    few = PushSockets(sender.context, 16, evicted_linger_ms=10_000)
+    few = Channels(sender.context, 16, evicted_linger_ms=10_000)
     for address in addresses:
         assert few.send(address, address.encode())
     assert {sink.recv().decode() for _ in addresses} == set(addresses)
@@ -241,7 +241,7 @@ def test_more_than_a_thousand_clients_get_their_messages() -> None:
         sink.rcvtimeo = WAIT_MS
         for address in addresses:
             sink.bind(address)
-        out = PushSockets(context, make_room(context))
+        out = Channels(context, make_room(context))
         for _ in range(2):
             assert all([out.send(address, address.encode()) for address in addresses])
             assert {sink.recv().decode() for _ in addresses} == {*addresses}
@@ -254,7 +254,7 @@ def test_without_room_for_another_connection_one_is_closed_and_not_one_each_time
 ) -> None:
     monkeypatch.setattr(sockets_module, "FREE_S", 1000.0)
     sender.context.set(zmq.MAX_SOCKETS, 16)
-    many = PushSockets(sender.context, 1000)
+    many = Channels(sender.context, 1000)
     addresses = (tcp(HOST, 7000 + number) for number in range(100))
     room = len([*itertools.takewhile(lambda address: many.send(address, b"message"), addresses)])
     for address in addresses:
@@ -265,7 +265,7 @@ def test_without_room_for_another_connection_one_is_closed_and_not_one_each_time
 
 def test_replaced_connections_do_not_use_up_the_sockets(sender: Sender) -> None:
     sender.context.set(zmq.MAX_SOCKETS, 8 + MAX_LINGERING + 8)
-    few = PushSockets(sender.context, 8, evicted_linger_ms=60_000)
+    few = Channels(sender.context, 8, evicted_linger_ms=60_000)
     sink = sender.context.socket(zmq.PULL)
     sender.sockets.append(sink)
     addresses = [tcp(HOST, 7000 + number) for number in range(200)]

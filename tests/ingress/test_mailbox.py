@@ -13,7 +13,7 @@ from tests.waiting import WAIT_S
 
 
 def readable(mailbox: Mailbox[int], timeout_s: float = WAIT_S) -> bool:
-    return bool(select.select([mailbox.fd], [], [], timeout_s)[0])
+    return bool(select.select([mailbox.waker], [], [], timeout_s)[0])
 
 
 def test_items_are_taken_once_and_in_order() -> None:

@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from ray_sched.errors import BadMessageError
-from ray_sched.wire.sockets import PushSockets, check_response_address
+from ray_sched.wire.sockets import Channels, check_response_address
 from tests.waiting import WAIT_S
 
 INTERFACES = Path("/proc/net/if_inet6")
@@ -23,7 +23,7 @@ def test_results_reach_addresses_of_both_kinds(ip: str) -> None:
         receiver.ipv6 = ip == "[::1]"
         address = f"tcp://{ip}:{receiver.bind_to_random_port(f'tcp://{ip}')}"
         check_response_address(address)
-        sockets = PushSockets(context, 1, host_names=False)
+        sockets = Channels(context, 1, host_names=False)
         assert sockets.send(address, b"result")
         assert receiver.poll(WAIT_S * 1000) and receiver.recv() == b"result"
         sockets.close()

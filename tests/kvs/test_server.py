@@ -18,7 +18,7 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.curve import FROM_GROUP, Authenticator, Keys
-from ray_sched.wire.sockets import PushSockets
+from ray_sched.wire.sockets import Channels
 from tests.waiting import WAIT_S
 from tests.wire.fakes import AnnaClient, Mailbox, Pusher
 
@@ -137,7 +137,7 @@ def test_fifteen_hundred_clients_get_answers_over_connections_that_stay_open(
         stack.enter_context(socket)
     if client is not None:
         client.bind(answers, FROM_GROUP)
-    requests = PushSockets(context, 1, keys=client)
+    requests = Channels(context, 1, keys=client)
     stack.callback(requests.close)
     addresses = []
     for _ in range(1500):

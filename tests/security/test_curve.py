@@ -21,7 +21,7 @@ from ray_sched.errors import ConfigError, KeyMissingError, NotRunningError, Time
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_GROUP, RELAY
-from ray_sched.wire.sockets import PushSockets, bind_pull
+from ray_sched.wire.sockets import Channels, bind_pull
 from tests.security import admission
 from tests.security.admission import Port, table
 from tests.security.conftest import CLIENT, EXECUTORS, HOST
@@ -166,7 +166,7 @@ def test_addresses_for_answers_need_a_key(keys_folder: Path) -> None:
             bind_pull(context, "127.0.18.8", 45680, "nobody", keys=alice, admits=FROM_GROUP)
         )
         sender, without_keys = (
-            stack.enter_context(closing(PushSockets(context, 8, keys=keys))) for keys in (group, None)
+            stack.enter_context(closing(Channels(context, 8, keys=keys))) for keys in (group, None)
         )
         with pytest.raises(ray_sched.BadMessageError, match="must end with the port's key"):
             sender.send(address, b"x")

@@ -23,7 +23,6 @@ MAY_UNPICKLE = {
     "cluster/supervisor.py": "reads its configuration from the process that started it",
     "cluster/local_mode.py": "copies arguments within one process, only in Ray's local mode",
     "record_file.py": "reads its own file (mode 0600) with marshal: only plain tuples",
-    "wire/datagrams.py": "reads messages of this user's processes (folder mode 0700) with marshal: no code",
     "ingress/call_log.py": "writes such a file",
 }
 PICKLERS = r"_?c?pickle|cloudpickle|dill|marshal|shelve|joblib|jsonpickle"

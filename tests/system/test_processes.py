@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,23 @@ def test_a_group_listens_on_its_address_and_ray_on_loopback(group: Group) -> Non
             listening |= {tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN}
     assert {port for ip, port in listening if ip == CONFIG.host} >= set(group_ports(CONFIG))
     assert {ip for ip, _ in listening} <= {CONFIG.host, "127.0.0.1", "::1", "::ffff:127.0.0.1"}
+
+
+def test_idle_connections_of_a_group_and_its_clients_are_kept_alive(group: Group, client: Client) -> None:
+    """Firewalls forget other connections, and the next call would time out."""
+    client.put("kept_alive", 1)
+    assert client.submit(abs, -1).result(WAIT_S) == 1
+    host = socket.inet_aton(CONFIG.host)[::-1].hex().upper()
+    ends = {f"{host}:{port:04X}" for port in group_ports(CONFIG)}
+    ends.add(f"0100007F:{int(client._connection.reply_to.rpartition(':')[2]):04X}")
+
+    def timers() -> list[str]:
+        """Return the kind of timer that each end of an established connection has."""
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+        return [row[5][:2] for row in rows if row[3] == "01" and ends & {row[1], row[2]}]
+
+    assert len(timers()) > 10
+    eventually(lambda: set(timers()) == {"02"}, "each connection has the timer of keep-alive", details=timers)
 
 
 def test_no_log_has_the_text_of_an_error(group: Group, client: Client, scheduler: Any) -> None:
