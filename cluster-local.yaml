@@ -38,6 +38,7 @@ head_start_ray_commands:
   - >-
     ulimit -n 65536;
     export RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0 RAY_enable_autoscaler_v2=0;
+    export RAY_process_group_cleanup_enabled=1;
     IP=$(echo $SSH_CONNECTION | cut -d' ' -f3);
     ~/venv/bin/ray start --head --num-cpus=0 --node-ip-address=$IP --port=6379
     --node-manager-port=6380 --object-manager-port=6381
@@ -53,6 +54,7 @@ worker_start_ray_commands:
   - >-
     ulimit -n 65536;
     export RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0;
+    export RAY_process_group_cleanup_enabled=1;
     ~/venv/bin/ray start --address=$RAY_HEAD_IP:6379
     --node-manager-port=6380 --object-manager-port=6381
     --min-worker-port=10002 --max-worker-port=10999 --metrics-export-port=8090 --disable-usage-stats

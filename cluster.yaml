@@ -80,6 +80,7 @@ head_start_ray_commands:
   - >-
     ulimit -n 65536;
     export RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0;
+    export RAY_process_group_cleanup_enabled=1;
     ~/venv/bin/ray start --head --num-cpus=0 --port=6379 --node-manager-port=6380 --object-manager-port=6381
     --min-worker-port=10002 --max-worker-port=10999 --metrics-export-port=8090 --disable-usage-stats
     --autoscaling-config=~/ray_bootstrap_config.yaml
@@ -92,5 +93,6 @@ worker_start_ray_commands:
   - >-
     ulimit -n 65536;
     export RAY_AUTH_MODE=token RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0;
+    export RAY_process_group_cleanup_enabled=1;
     ~/venv/bin/ray start --address=$RAY_HEAD_IP:6379 --node-manager-port=6380 --object-manager-port=6381
     --min-worker-port=10002 --max-worker-port=10999 --metrics-export-port=8090 --disable-usage-stats

@@ -31,6 +31,7 @@ spec:
               - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_memory_monitor_refresh_ms, value: "0"}
+              - {name: RAY_process_group_cleanup_enabled, value: "1"}
             ports:
               - {containerPort: 6379, name: gcs}
               - {containerPort: 8265, name: dashboard}
@@ -57,6 +58,7 @@ spec:
               env: &worker
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
+                - {name: RAY_process_group_cleanup_enabled, value: "1"}
               resources:
                 limits: {cpu: "4", memory: 8Gi}
                 requests: {cpu: "4", memory: 8Gi}

@@ -52,6 +52,7 @@ def test_all_nodes_have_the_token_and_run_at_full_speed(name: str) -> None:
     for command in ray_starts(cluster):
         assert "RAY_AUTH_MODE=token" in command
         assert "RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0" in command
+        assert "export RAY_process_group_cleanup_enabled=1;" in command
     assert f"/home/{cluster['auth']['ssh_user']}/.ray/auth_token" in cluster["file_mounts"]
     (up,) = (command for command in cluster["head_start_ray_commands"] if "ray-sched up" in command)
     assert "RAY_AUTH_MODE=token" in up and "deploy/group.yaml" in up
@@ -218,6 +219,7 @@ def test_all_pods_have_one_image_and_run_at_full_speed(manifest: dict[str, Any])
     for container in containers:
         for name in ("RAY_worker_niceness", "RAY_memory_monitor_refresh_ms"):
             assert {"name": name, "value": "0"} in container["env"]
+        assert {"name": "RAY_process_group_cleanup_enabled", "value": "1"} in container["env"]
         assert set(container["resources"]) == {"limits", "requests"}
 
 
