@@ -1,8 +1,9 @@
 """Ends the function that uses up the memory, before the kernel or Ray ends other processes.
 
-All executors of a user on a machine have one guard. It is a process of its own, because a function can block
-all threads of its executor. When little memory is left, the guard kills the largest executor, and writes the
-reason to its file. The executor's next process answers the calls with it.
+The executors of a user in one control group have one guard. It is a process of its own, because a function
+can block all threads of its executor. When little memory is left in a control group or on the machine, the
+guard of the largest executor there kills it, and writes the reason to its file. The executor's next process
+answers the calls with it.
 
 `keep` runs this file as a script, without the package, so that the process takes 10 MB only.
 """
@@ -15,8 +16,10 @@ import signal
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 SUFFIX = ".memory"
 """Of the file of each executor: the process's id and start time, and the reason if memory ran out."""
@@ -33,6 +36,17 @@ END_S = 10.0
 """The longest time that the kernel needs to free the memory of a killed process."""
 RESTART_S = 5.0
 
+ControlGroup = tuple[str, ...]
+"""The path of a memory control group, as its parts."""
+
+
+class Room(NamedTuple):
+    left: float
+    """Bytes that may still be used."""
+    total: int
+    group: ControlGroup | None = None
+    """The control group that has this limit; None for the machine."""
+
 
 def register(path: os.PathLike[str]) -> str:
     """Put this process under guard. Returns the reason if its predecessor ended because memory ran out."""
@@ -45,9 +59,10 @@ def register(path: os.PathLike[str]) -> str:
 
 
 def keep(folder: os.PathLike[str]) -> None:
-    """Run a guard for the executors that have files in this folder whenever there is none. Never returns."""
+    """Run a guard for the executors that have files in this folder and are in the control group of this
+    process, whenever there is none. Never returns."""
     while True:
-        with open(os.path.join(folder, "memory-guard"), "w") as lock:
+        with open(os.path.join(folder, f"memory-guard-{_own_group_id()}"), "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # a guard has the lock until it ends
             command = [sys.executable, "-I", "-S", __file__, os.fspath(folder)]
             subprocess.run(command, stdin=subprocess.DEVNULL, pass_fds=[lock.fileno()], check=False)
@@ -60,9 +75,10 @@ class Guard:
     def __init__(self, folder: str, root: str = "/") -> None:
         self._folder = folder
         self._root = root
-        self._groups = [*_limited_groups(root)]
+        self._own_group = _group_of(root, "self")
+        self._limits = [*_limits(root)]
         self._used: dict[str, int] = {}
-        """By file: how much each executor used at the last look."""
+        """By file: how much each executor of this control group used at the last look."""
         self._kernel_kills = _kernel_kills()
         self._rays_part = 0.0
         if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
@@ -70,27 +86,32 @@ class Guard:
             self._rays_part = 1 - float(threshold)
 
     def run(self) -> None:
-        """Work until there are no executors."""
-        while executors := self._executors():
-            room, total = self.room()
-            if room < 0:
-                has_ended = self._end_largest(executors, total)
+        """Work until there are no executors in this control group."""
+        while True:
+            executors = self._executors()
+            if not self._used:
+                return
+            room = self.room()
+            if room.left < 0:
+                has_ended = self._end_largest(executors, room)
                 time.sleep(SHORTEST_PAUSE_S if has_ended else LONGEST_PAUSE_S)
             else:
-                time.sleep(min(max(room / FASTEST_GROWTH, SHORTEST_PAUSE_S), LONGEST_PAUSE_S))
+                time.sleep(min(max(room.left / FASTEST_GROWTH, SHORTEST_PAUSE_S), LONGEST_PAUSE_S))
 
-    def room(self) -> tuple[float, int]:
-        """Return how many more bytes may be used, and the total, of the machine or of the control group that
-        has least left."""
+    def room(self) -> Room:
+        """Return the room of the machine or of the control group that has least left."""
         machine = _table(f"{self._root}/proc/meminfo")
-        found = [(1024 * machine["MemTotal"], 1024 * machine["MemAvailable"])]
-        for total, used, stat, cached in self._groups:
+        found = [Room(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
+        for group, total, used, stat, cached in self._limits:
             sizes = _table(stat)
-            found.append((total, total - _number(used) + sum(sizes.get(name, 0) for name in cached)))
-        return min(
-            (free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total)
-            for total, free in found
-        )
+            found.append(
+                Room(total - _number(used) + sum(sizes.get(name, 0) for name in cached), total, group)
+            )
+        rooms = [
+            Room(free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total, group)
+            for free, total, group in found
+        ]
+        return min(rooms, key=lambda room: room.left)
 
     def _executors(self) -> dict[str, int]:
         """Return the process id of each living executor, by its file. Note which ones the kernel killed."""
@@ -107,26 +128,29 @@ class Guard:
         kills = _kernel_kills()
         if kills > self._kernel_kills:
             for path in ended:
-                _note(path, self._used[path], self.room()[1])
+                _note(path, self._used[path], self.room().total)
         self._kernel_kills = kills
-        self._used = {path: _size(pid) for path, pid in living.items()}
+        self._used = {
+            path: _size(pid) for path, pid in living.items() if _group_of(self._root, pid) == self._own_group
+        }
         return living
 
-    def _end_largest(self, executors: dict[str, int], total: int) -> bool:
-        """Kill the largest executor, and the processes that its function has started. Return False if others
-        use the memory."""
+    def _end_largest(self, executors: dict[str, int], room: Room) -> bool:
+        """Kill the largest executor that counts against the limit, and the processes that its function has
+        started. Return False if others use the memory, or if that executor has another guard."""
         sizes: dict[int, int] = {}
         children: dict[int, list[int]] = {}
         for pid in [int(name) for name in os.listdir("/proc") if name.isdecimal()]:
             with suppress(OSError):
                 children.setdefault(int(_stat(pid)[1]), []).append(pid)
-                sizes[pid] = _size(pid)
+                if room.group is None or _is_within(_group_of(self._root, pid), room.group):
+                    sizes[pid] = _size(pid)
         families = {path: [*_family(pid, children)] for path, pid in executors.items()}
         used = {path: sum(sizes.pop(pid, 0) for pid in family) for path, family in families.items()}
         largest = max(used, key=used.__getitem__)
-        if used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
+        if largest not in self._used or used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
             return False
-        _note(largest, used[largest], total)
+        _note(largest, used[largest], room.total)
         del self._used[largest]
         starts = {pid: _start_of(pid) for pid in families[largest]}
         for pid in starts:
@@ -143,27 +167,54 @@ def _note(path: str, used: int, total: int) -> None:
         file.write(f"memory ran out: its executor used {used / 1e9:.1f} GB of {total / 1e9:.1f} GB")
 
 
-def _limited_groups(root: str) -> Iterator[tuple[int, str, str, tuple[str, ...]]]:
-    """Yield the limit of each memory control group that this process is in, the files with what is used and
+def _membership(root: str, pid: int | str) -> tuple[bool, ControlGroup]:
+    """Return whether the memory control group of a process is of version 1, and the group. Raises OSError."""
+    with open(f"{root}/proc/{pid}/cgroup") as file:
+        rows = [line.rstrip("\n").split(":", 2) for line in file]
+    paths = {name: path for _, names, path in rows for name in names.split(",")}
+    path = paths.get("memory", paths.get("", ""))
+    return "memory" in paths, tuple(part for part in path.split("/") if part)
+
+
+def _group_of(root: str, pid: int | str) -> ControlGroup:
+    """Return the memory control group of a process; the topmost one if it is not known."""
+    with suppress(OSError):
+        return _membership(root, pid)[1]
+    return ()
+
+
+def _is_within(inner: ControlGroup, outer: ControlGroup) -> bool:
+    # The path of a process outside of this one's cgroup namespace begins with "..".
+    return inner[: len(outer)] == outer and ".." not in inner[len(outer) :]
+
+
+def _own_group_id() -> str:
+    namespace = ""
+    with suppress(OSError):  # two namespaces have the same paths for different groups
+        namespace = os.readlink("/proc/self/ns/cgroup")
+    return f"{zlib.crc32(os.fsencode('/'.join([namespace, *_group_of('/', 'self')]))):08x}"
+
+
+def _limits(root: str) -> Iterator[tuple[ControlGroup, int, str, str, tuple[str, ...]]]:
+    """Yield each memory limit of this process: its control group, its bytes, the files with what is used and
     of what, and the names of what the kernel can free there."""
-    with open(f"{root}/proc/self/cgroup") as file:
-        lines = [line.rstrip("\n").split(":", 2) for line in file]
-    for _, controllers, group in lines:
-        if controllers == "memory":
-            mount, names = "sys/fs/cgroup/memory", ("memory.limit_in_bytes", "memory.usage_in_bytes")
-            cached: tuple[str, ...] = ("total_inactive_file", "total_active_file")
-        elif not controllers:
-            mount, names = "sys/fs/cgroup", ("memory.max", "memory.current")
-            cached = ("inactive_file", "active_file", "slab_reclaimable")
-        else:
-            continue
-        parts = [part for part in group.split("/") if part]
-        for depth in range(len(parts) + 1):  # in a container, only the first folder may exist
-            folder = "/".join([root, mount, *parts[:depth]])
+    try:
+        is_first_version, group = _membership(root, "self")
+    except OSError:  # a kernel without control groups
+        return
+    if is_first_version:
+        mount, used, limits = "sys/fs/cgroup/memory", "memory.usage_in_bytes", ["memory.limit_in_bytes"]
+        cached: tuple[str, ...] = ("total_inactive_file", "total_active_file")
+    else:  # above memory.high, the kernel almost stops all processes of the group
+        mount, used, limits = "sys/fs/cgroup", "memory.current", ["memory.max", "memory.high"]
+        cached = ("inactive_file", "active_file", "slab_reclaimable")
+    for depth in range(len(group) + 1):  # in a container, only the first folder may exist
+        folder = "/".join([root, mount, *group[:depth]])
+        for name in limits:
             with suppress(OSError, ValueError):  # there is none, or it is "max"
-                limit = _number(f"{folder}/{names[0]}")
+                limit = _number(f"{folder}/{name}")
                 if limit < 2**60:
-                    yield limit, f"{folder}/{names[1]}", f"{folder}/memory.stat", cached
+                    yield group[:depth], limit, f"{folder}/{used}", f"{folder}/memory.stat", cached
 
 
 def _kernel_kills() -> int:

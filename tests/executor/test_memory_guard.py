@@ -11,11 +11,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from subprocess import PIPE
 from threading import Thread
+from types import SimpleNamespace
 
 import pytest
 
 from ray_sched.executor import memory_guard
-from ray_sched.executor.memory_guard import Guard
+from ray_sched.executor.memory_guard import Guard, Room
 from tests.memory_limit import memory_limit
 from tests.waiting import WAIT_S
 
@@ -46,6 +47,7 @@ NEW = {
     "sys/fs/cgroup/a/memory.stat": f"inactive_file {GIB}\nactive_file {GIB}\nslab_reclaimable {GIB}\n",
     "sys/fs/cgroup/a/b/memory.max": "max\n",
 }
+HIGH = {**NEW, "sys/fs/cgroup/a/memory.high": f"{8 * GIB}\n"}
 IN_CONTAINER = {
     "proc/self/cgroup": "5:cpu:/docker/1\n4:memory:/docker/1\n0::/\n",
     "sys/fs/cgroup/memory/memory.limit_in_bytes": f"{10 * GIB}\n",
@@ -54,10 +56,22 @@ IN_CONTAINER = {
 }
 
 
+def play(root: Path, files: dict[str, str]) -> None:
+    for name, content in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(content)
+
+
 @pytest.mark.parametrize(
     ("files", "monitor", "room", "total"),
-    [({}, "0", 31, 64), ({}, "250", 31 - 3.2, 64), (NEW, "0", 6.5, 10), (IN_CONTAINER, "0", 4.5, 10)],
-    ids=["machine", "with Ray's monitor", "version 2", "version 1"],
+    [
+        ({}, "0", 31, 64),
+        ({}, "250", 31 - 3.2, 64),
+        (NEW, "0", 6.5, 10),
+        (HIGH, "0", 4.6, 8),
+        (IN_CONTAINER, "0", 4.5, 10),
+    ],
+    ids=["machine", "with Ray's monitor", "version 2", "memory.high", "version 1"],
 )
 def test_the_smallest_limit_counts(
     tmp_path: Path,
@@ -69,11 +83,45 @@ def test_the_smallest_limit_counts(
 ) -> None:
     monkeypatch.setenv("RAY_memory_monitor_refresh_ms", monitor)
     monkeypatch.delenv("RAY_memory_usage_threshold", raising=False)
-    for name, content in {**MACHINE, **files}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(content)
-    found, size = Guard("", str(tmp_path)).room()
+    play(tmp_path, {**MACHINE, **files})
+    found, size, _ = Guard("", str(tmp_path)).room()
     assert (found / GIB, size / GIB) == (pytest.approx(room), total)
+
+
+@pytest.mark.parametrize(
+    ("full", "guarded", "ended"),
+    [("jobs/a", "a", ["a"]), ("jobs/a", "b", []), ("jobs", "a", []), ("jobs", "b", ["b"])],
+)
+def test_a_guard_ends_only_its_own_executor_and_only_the_largest_in_the_full_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, guarded: str, ended: list[str]
+) -> None:
+    monkeypatch.setenv("RAY_memory_monitor_refresh_ms", "0")
+    limit = {"memory.max": f"{10 * GIB}", "memory.current": f"{10 * GIB}", "memory.stat": ""}
+    play(tmp_path, {f"sys/fs/cgroup/{full}/{name}": content for name, content in limit.items()})
+    play(tmp_path, {**MACHINE, "proc/self/cgroup": f"0::/jobs/{guarded}\n"})
+    with subprocess.Popen(["cat"], stdin=PIPE) as small, subprocess.Popen(["cat"], stdin=PIPE) as large:
+        executors = {"a": small, "b": large}
+        sizes = {small.pid: GIB, large.pid: 8 * GIB}
+        monkeypatch.setattr(memory_guard, "_size", lambda pid: sizes.get(pid, 0))
+        for name, process in executors.items():
+            identity = f"{process.pid} {memory_guard._start_of(process.pid)}\n"
+            play(tmp_path, {f"proc/{process.pid}/cgroup": f"0::/jobs/{name}\n", f"{name}.memory": identity})
+
+        def end_after_one_look(seconds: float) -> None:
+            raise InterruptedError
+
+        monkeypatch.setattr(memory_guard, "time", SimpleNamespace(sleep=end_after_one_look, monotonic=float))
+        with pytest.raises(InterruptedError):
+            Guard(str(tmp_path), str(tmp_path)).run()
+        for name, process in executors.items():
+            process.terminate()
+            assert (process.wait(WAIT_S) == -9) == (name in ended)
+
+
+def test_each_control_group_has_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = memory_guard._own_group_id()
+    monkeypatch.setattr(memory_guard, "_group_of", lambda root, pid: ("another", "job"))
+    assert memory_guard._own_group_id() != own
 
 
 def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
@@ -81,7 +129,7 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
 ) -> None:
     path, kills = tmp_path / "a.memory", [3]
     monkeypatch.setattr(memory_guard, "_kernel_kills", lambda: kills[0])
-    monkeypatch.setattr(Guard, "room", lambda guard: (-1, 2 * GIB) if path.exists() else (0, 0))
+    monkeypatch.setattr(Guard, "room", lambda guard: Room(-1, 2 * GIB) if path.exists() else Room(0, 0))
     monkeypatch.setattr(memory_guard, "LONGEST_PAUSE_S", 0.01)
     with subprocess.Popen([sys.executable, "-c", EXECUTOR, path], stdin=PIPE, stdout=PIPE) as executor:
         assert executor.stdout is not None and executor.stdout.readline() == b"\n"
