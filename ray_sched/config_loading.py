@@ -31,6 +31,10 @@ from ray_sched.yaml_files import read_yaml
 
 log = logging.getLogger(__name__)
 
+_MAY_INSTALL_US: Final = (
+    r"(?i)ray[-_.]sched|[\s'\"](-r|-e|--requirement|--editable|\.*/)|git\+|\.(whl|zip|tar\.gz)"
+)
+"""In a conda environment: this package, or a file or repository that may contain it."""
 _PREFIX: Final = "RAY_SCHED_"
 _OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", ray_environment.ANY_RAY, processes.MARK)
 
@@ -250,7 +254,32 @@ def _kind(name: str, given: Any, source: str) -> KindConfig:
         raise _not_allowed(
             source, f"{prefix}max_count", kind.max_count, f"0, or at least count, {kind.count}"
         )
+    _check_runtime_env(kind.runtime_env, f"{prefix}runtime_env", source)
     return dataclasses.replace(kind, runtime_env=_typed(kind.runtime_env))
+
+
+def _check_runtime_env(environment: Mapping[str, Any], name: str, source: str) -> None:
+    """Raise ConfigError for a `runtime_env` in which no executor can start."""
+    for key in ("working_dir", "py_modules"):
+        given = environment.get(key) or []
+        for path in given if isinstance(given, (list, tuple)) else [given]:
+            if "://" not in str(path):
+                allowed = (
+                    "the URL of a zip file, such as file:///shared/code.zip or s3://bucket/code.zip, because "
+                    "Ray uploads no local files for an actor. The modules of your program reach the "
+                    "executors without this setting"
+                )
+                raise _not_allowed(source, f"{name}.{key}", str(path), allowed)
+    conda = environment.get("conda")
+    packages = str(conda) if isinstance(conda, Mapping) else None
+    if isinstance(conda, str) and conda.endswith((".yml", ".yaml")) and os.path.isfile(conda):
+        packages = Path(conda).read_text(errors="replace")
+    if packages is not None and not re.search(_MAY_INSTALL_US, packages):
+        allowed = (
+            "an environment with ray_sched among its pip packages, because conda starts with an empty one. "
+            "With `pip` in place of `conda`, the installed packages stay"
+        )
+        raise _not_allowed(source, f"{name}.conda", conda, allowed)
 
 
 def _typed(value: Any, key: str = "") -> Any:

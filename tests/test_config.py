@@ -239,3 +239,29 @@ def test_kinds_are_read_from_files_and_variables(tmp_path: Path) -> None:
     )
     assert config_loading.load(write(tmp_path, f"executor:\n  kinds: {text}"), {}, {}).kinds["gpu"] == wanted
     assert config_loading.load(None, {"RAY_SCHED_EXECUTOR_KINDS": text}, {}).kinds["gpu"] == wanted
+
+
+@pytest.mark.parametrize(
+    ("runtime_env", "words"),
+    [
+        ({"working_dir": "."}, r"working_dir = '\.' is not allowed; it must be the URL of a zip file"),
+        ({"py_modules": ["s3://bucket/a.zip", "/src/b"]}, "py_modules = '/src/b' is not allowed"),
+        ({"conda": {"dependencies": ["pip", {"pip": ["spacy"]}]}}, "conda = .* ray_sched among its pip"),
+        ({"conda": "environment.yml"}, "conda = .* ray_sched among its pip"),
+        ({"working_dir": "file:///shared/a.zip", "py_modules": ["s3://bucket/a.zip"]}, ""),
+        ({"conda": {"dependencies": [{"pip": ["ray-sched"]}]}}, ""),
+        ({"conda": {"dependencies": [{"pip": ["-r /shared/requirements.txt"]}]}}, ""),
+        ({"conda": "an-existing-one"}, ""),
+    ],
+)
+def test_a_kind_in_which_no_executor_can_start_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runtime_env: dict[str, Any], words: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "environment.yml").write_text("dependencies:\n  - spacy\n")
+    settings = {"executor": {"kinds": {"text": {"runtime_env": runtime_env}}}}
+    if words:
+        with pytest.raises(ConfigError, match=f"executor.kinds.text.runtime_env.{words}"):
+            load(settings, {}, {})
+    else:
+        assert load(settings, {}, {}).kinds["text"].runtime_env == runtime_env
