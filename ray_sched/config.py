@@ -132,7 +132,9 @@ class ExecutorConfig:
         "and at least 3; none in an existing Ray cluster, where Ray places executors.",
         minimum=0,
     )
-    gpu_count: int = setting(0, "How many of them are GPU executors.", minimum=0)
+    gpu_count: int = setting(
+        0, "How many of them are GPU executors. Each gets [its own GPU](kinds.md#gpus).", minimum=0
+    )
     kinds: Mapping[str, KindConfig] = setting(
         {}, "[Kinds of executors](kinds.md) by name. In a variable, give them as JSON."
     )

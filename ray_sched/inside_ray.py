@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
 import sys
 from typing import Final
 
@@ -11,6 +13,7 @@ from ray_sched.errors import NotRunningError
 _JOB: Final = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """The variable that Ray sets for the program of a job."""
 _ANSWER_S: Final = 5.0
+_ANSWER: Final = "ray_sched: "
 
 
 def group_host() -> str | None:
@@ -21,14 +24,37 @@ def group_host() -> str | None:
     address = os.environ.get("RAY_ADDRESS")
     if _JOB not in os.environ or not address:
         return None
-    # The program of a job may not have called `ray.init` yet, and must still be able to.
+    # `ray.init` changes a process for good: its signal handlers, its variables, and how it pickles.
+    code = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import _print_host; _print_host()"
+    asked = subprocess.run(
+        [sys.executable, "-c", code, address, *map(str, sys.path)],
+        env={name: value for name, value in os.environ.items() if name != _JOB},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
+    )
+    for line in asked.stdout.splitlines():
+        if line.startswith(_ANSWER):  # Ray prints, too
+            answer: dict[str, str | None] = json.loads(line.removeprefix(_ANSWER))
+            if "error" in answer:
+                raise NotRunningError(str(answer["error"]))
+            return answer["host"]
+    reason = asked.stderr.strip().rpartition("\n")[2]
+    raise NotRunningError(f"could not ask the Ray cluster at {address} for its scheduler group: {reason}")
+
+
+def _print_host() -> None:
+    """Join the Ray cluster whose address is this process's first argument, and print its group's address."""
     from ray_sched.cluster import ray_cluster
 
-    ray_cluster.connect(address)
     try:
-        return _find()
-    finally:
-        ray_cluster.disconnect()
+        ray_cluster.connect(sys.argv[1])
+        answer = {"host": _find()}
+    except NotRunningError as error:
+        answer = {"error": str(error)}
+    sys.stdout.write(f"\n{_ANSWER}{json.dumps(answer)}\n")
 
 
 def _find() -> str | None:

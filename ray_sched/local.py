@@ -13,7 +13,8 @@ Ray's local mode, which Ray 2.53 is the last version to have.
 
 from __future__ import annotations
 
-import tempfile
+import atexit
+import contextlib
 from typing import Final
 
 import ray
@@ -26,8 +27,8 @@ from ray_sched.errors import NoLocalModeError
 
 LAST_VERSION: Final = "2.53"
 """The last version of Ray with a local mode."""
-_folder: tempfile.TemporaryDirectory[str] | None = None
-"""Ray's files; None if Ray was not started by `start`."""
+_own_ray: Final = contextlib.ExitStack()
+"""Stops Ray; empty if `start` has not started it."""
 
 
 def start(config: Config | None = None, on_ready: OnReady | None = None) -> Group:
@@ -57,7 +58,8 @@ def start(config: Config | None = None, on_ready: OnReady | None = None) -> Grou
     if names.actor_name(config.group_name, names.INGRESS) not in local_mode.actor_names():
         check_free(config)
     if not ray.is_initialized():
-        _start_ray()
+        _own_ray.enter_context(ray_cluster.local_mode())
+        atexit.register(_own_ray.close)
     try:
         return Group.start(config, on_ready)
     except BaseException:
@@ -77,16 +79,6 @@ def stop(group: Group, timeout_s: float = 10.0) -> None:
         _stop_ray_if_unused()
 
 
-def _start_ray() -> None:
-    global _folder
-    # In /tmp, because the paths of Unix sockets are limited to 107 characters.
-    _folder = tempfile.TemporaryDirectory(prefix="ray_sched-", dir="/tmp", ignore_cleanup_errors=True)
-    ray_cluster.start_local_mode(_folder.name)
-
-
 def _stop_ray_if_unused() -> None:
-    global _folder
-    if _folder is not None and not names.roles_by_group():
-        ray.shutdown()
-        _folder.cleanup()
-        _folder = None
+    if not local_mode.actor_names():
+        _own_ray.close()

@@ -15,6 +15,7 @@ import logging
 import math
 import queue
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -27,10 +28,9 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
-from ray_sched.cluster import local_mode, names, ray_nodes
+from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.messages import ExecutorInfo, Supply, SupplyOfKind
-from ray_sched.cluster.ray_environment import PostponedSerializers
 from ray_sched.config import Config, KindConfig
 from ray_sched.core.executor import Address
 from ray_sched.core.scaling import Needed, Placed, Scaling
@@ -81,8 +81,6 @@ def _remote(cls: str, local_name: str) -> Any:
     groups = getattr(plain, "CONCURRENCY_GROUPS", {})
     if local_name:
         plain = local_mode.adapted(plain, local_name, groups)
-    else:  # Ray loads the class before it reads the first argument
-        plain = type(attribute, (plain,), {"__module__": module, "_serializers": PostponedSerializers()})
     return ray.remote(concurrency_groups=groups)(plain) if groups else ray.remote(plain)
 
 
@@ -230,7 +228,7 @@ class Executors:
                 is_hosted = group == self._config.group_name and not is_placed
                 kind = self._config.kind_on_host(names.executor_number(role)) if is_hosted else CPU
                 self._watch(name, _Watched(names.find(group, role), is_placed, kind, now))
-        draining = ray_nodes.draining_nodes()
+        draining = ray_internals.draining_nodes()
         own = names.actor_name(self._config.group_name, "")
         for name, watched in self._watched.items():
             is_drained = watched.info is not None and watched.info.node in draining
@@ -387,7 +385,11 @@ class Executors:
             self._forget(name)
         elif isinstance(error, ActorDiedError):
             if watched.is_placed and watched.address is None:
-                self._on_failed(watched.kind, str(unwrap_error(name, error)))
+                if missing := re.search(r"ModuleNotFoundError: .*", str(error)):
+                    reason = f"its environment needs ray_sched and its dependencies ({missing[0]})"
+                    self._on_failed(watched.kind, reason, is_broken=True)
+                else:
+                    self._on_failed(watched.kind, str(unwrap_error(name, error)))
             self._forget(name)
         else:
             if watched.info is not None:

@@ -26,9 +26,10 @@ from ray_sched.cluster import local_mode, names, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.bound_ports import group_ports
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
-from ray_sched.cluster.ray_nodes import living_nodes
+from ray_sched.cluster.ray_nodes import gpus_of_each, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
+from ray_sched.wire.kinds import GPU
 
 log = logging.getLogger(__name__)
 
@@ -214,7 +215,7 @@ class Group:
                 if is_late:
                     raise TimedOutError(
                         f"no status of {', '.join(missing)} has reached the policy within start_timeout_s = "
-                        f"{timeout_s:g} s"
+                        f"{timeout_s:g} s" + ("; see `ray status` for free GPUs" if kind == GPU else "")
                     )
                 time.sleep(_POLL_S)
 
@@ -233,7 +234,7 @@ class Group:
 
 def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Callable[[], Any]]]:
     """Yield the role of each actor, and a function that starts it."""
-    options = _on_node(config.host)
+    options, gpu_options = _on_host(config)
     is_left_out = {
         names.KVS: config.kvs.host != "embedded",
         names.WEB: not config.web.port or local_mode.is_on(),
@@ -249,8 +250,9 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     count = config.executors_on_host
     for tid in range(count):
         role = names.executor_role(config.host, tid)
-        args = (config, tid, config.kind_on_host(tid), config.host)
-        yield role, partial(_start, config, parts[_EXECUTORS], role, options, args)
+        kind = config.kind_on_host(tid)
+        own = gpu_options if kind == GPU else options
+        yield role, partial(_start, config, parts[_EXECUTORS], role, own, (config, tid, kind, config.host))
 
 
 def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:
@@ -261,14 +263,25 @@ def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args
         raise AlreadyRunningError(f"the actor {name} is in this Ray cluster already: {error}") from None
 
 
-def _on_node(host: str) -> dict[str, Any]:
-    """Return Ray's options for actors on the node that has the group's address, else on this one, since
-    loopback has many addresses."""
+def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return Ray's options for the actors on the group's host, and those for its GPU executors.
+
+    The host is the node that has the group's address, else this one, since loopback has many addresses.
+    """
     if local_mode.is_on():
-        return {}
+        return {}, {}
+    nodes = {node["NodeID"]: node for node in living_nodes()}
     here = ray.get_runtime_context().get_node_id()
-    node = next((n["NodeID"] for n in living_nodes() if n["NodeManagerAddress"] == host), here)
-    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
+    host = next((name for name, node in nodes.items() if node["NodeManagerAddress"] == config.host), here)
+    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(host, soft=False)}
+    count = config.executor.gpu_count
+    if not count:
+        return options, options
+    gpus, wanted = int(nodes[host]["Resources"].get("GPU", 0)), config.kinds[GPU].num_gpus
+    share = gpus_of_each(wanted, count, gpus)
+    if share < wanted:
+        log.warning("executor.gpu_count is %d, but Ray knows %d GPUs here: each gets %g", count, gpus, share)
+    return options, {**options, "num_gpus": share}
 
 
 def _results(pending: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:

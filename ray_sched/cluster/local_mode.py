@@ -24,6 +24,8 @@ import ray
 from ray import cloudpickle
 from ray.exceptions import ActorDiedError, RayTaskError
 
+from ray_sched.cluster import ray_internals
+
 _MODE: Final = getattr(ray, "LOCAL_MODE", None)
 _actors: dict[str, _Actor] = {}
 _lock: Final = threading.Lock()
@@ -34,7 +36,7 @@ def exists() -> bool:
 
 
 def is_on() -> bool:
-    return _MODE is not None and ray.is_initialized() and ray.get_runtime_context().worker.mode == _MODE
+    return _MODE is not None and ray_internals.is_in_mode(_MODE)
 
 
 def adapted(cls: type[Any], name: str, groups: Mapping[str, int]) -> type[Any]:
@@ -99,7 +101,7 @@ class _Actor:
     def submit(self, method: str, args: tuple[Any, ...]) -> Future[Any]:
         bound = getattr(self._instance, method)
         pickled = cloudpickle.dumps(args)
-        pool = self._pools[getattr(bound, "__ray_concurrency_group__", "")]
+        pool = self._pools[ray_internals.concurrency_group(bound)]
         result: Future[Any] = Future()
         try:
             pool.submit(_run, bound, method, pickled).add_done_callback(lambda run: _copy(run, result))

@@ -1,19 +1,18 @@
 """The versions of Ray that were tested, and the environment variables that Ray reads when it is imported.
 
-The variables must be set before anything imports Ray: `ray_sched.cli.starting` sets them for a group's
-supervisor, and `tests/conftest.py` for the tests. Only this module and
-`ray_nodes` use private parts of Ray.
+`supervisor.spawn` sets them for a group's supervisor, and `tests/conftest.py` for the tests. A user's process
+has them only while it needs them.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from ray_sched.cluster import ray_internals
+from ray_sched.cores import usable_cores
 from ray_sched.errors import RaySchedError
 
 OLDEST_RAY: Final = "2.53"
@@ -24,14 +23,21 @@ TOKEN: Final = {"RAY_AUTH_MODE": "token"}
 """Ray accepts only clients that send the token in `~/.ray/auth_token`. Without it, everybody who reaches
 Ray's ports can run code."""
 
+WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+"""Below `uv run`, Ray would upload the current folder and start each worker through uv. That fails in a
+subfolder of the project, and in a large folder."""
+
+_STARTS_AT_ONCE: Final = "RAY_worker_maximum_startup_concurrency"
+
 OWN_CLUSTER: Final = {
     **TOKEN,
+    **WITHOUT_UV,
     # Ray listens on 127.0.0.1 only, as it does on Windows and macOS.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # With Ray's default of 15, calls on a busy machine are a third slower.
     "RAY_worker_niceness": "0",
     # By default Ray starts one process for each core at a time, and cores are idle in between.
-    "RAY_worker_maximum_startup_concurrency": str(max(5, os.cpu_count() or 1)),
+    _STARTS_AT_ONCE: "5",
     "RAY_USAGE_STATS_ENABLED": "0",
     # Ray times each event of its loops. That is a tenth of what an idle actor uses.
     "RAY_event_stats": "0",
@@ -50,6 +56,29 @@ OWN_CLUSTER: Final = {
 }
 """For a process that starts a Ray cluster for a group."""
 
+_OF_OTHER_CLUSTER: Final = (
+    "RAY_JOB_CONFIG_JSON_ENV_VAR",
+    "RAY_ADDRESS",
+    "RAY_JOB_ID",
+    "RAY_RAYLET_PID",
+    "RAY_REDIS_ADDRESS",
+)
+"""Variables that a job, a task or an actor inherits from its Ray cluster. They would give a new cluster that
+one's packages and storage."""
+_ALL_DEVICES: Final = "RAY_EXPERIMENTAL_NOSET_"
+"""The prefix of the variables with which a job sees all GPUs. Each executor would see all of them, too."""
+
+
+def for_own_cluster(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the whole environment of a process that starts a Ray cluster for a group."""
+    kept = {
+        name: value
+        for name, value in inherited.items()
+        if name not in _OF_OTHER_CLUSTER and not name.startswith(_ALL_DEVICES)
+    }
+    at_once = max(int(OWN_CLUSTER[_STARTS_AT_ONCE]), usable_cores())
+    return {**kept, **OWN_CLUSTER, _STARTS_AT_ONCE: str(at_once)}
+
 
 def check_version() -> None:
     """Raise RaySchedError if this version of Ray was not tested, unless ANY_RAY is set."""
@@ -67,64 +96,32 @@ def _minor(release: str) -> tuple[int, ...]:
     return tuple(int(number) for number in release.split(".")[:2])
 
 
-def set_variables(variables: Mapping[str, str]) -> None:
-    """Set environment variables of this process, and make Ray read them if it is imported already."""
-    os.environ.update(variables)
-    if "ray" in sys.modules:
-        from ray._private import ray_constants
-        from ray._raylet import Config  # type: ignore[attr-defined]
+def set_variables(values: Mapping[str, str]) -> Callable[[], None]:
+    """Set environment variables, also for a Ray that is imported already. Return what restores them."""
+    before = {name: os.environ.get(name) for name in values}
 
-        Config.initialize("")  # reads RAY_AUTH_MODE
-        ray_constants.ENABLE_RAY_CLUSTER = ray_constants.env_bool("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", True)
+    def restore() -> None:
+        for name, value in before.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+        ray_internals.reread_variables()
+
+    os.environ.update(values)
+    ray_internals.reread_variables()
+    return restore
 
 
 @contextlib.contextmanager
-def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
-    """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
-
-    `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
-    and sends usage statistics, which are both turned off.
-    """
-    from ray._private.node import Node
-
-    def put_off(start: Callable[..., None]) -> Any:
-        return lambda *args, **keywords: later.append(partial(start, *args, **keywords))
-
-    names = ("start_monitor", "start_log_monitor", "start_api_server")
-    before = {name: getattr(Node, name) for name in names if hasattr(Node, name)}
+def variables(values: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables within the block, as `set_variables` does."""
+    restore = set_variables(values)
     try:
-        for name, start in before.items():
-            setattr(Node, name, (lambda *args, **keywords: None) if name == names[-1] else put_off(start))
         yield
     finally:
-        for name, start in before.items():
-            setattr(Node, name, start)
-
-
-class PostponedSerializers:
-    """An actor's process that unpickles this object starts without Ray's serializers for other packages.
-
-    To register them, Ray imports pyarrow, NumPy, pydantic and Starlette: a third of an actor's start. No
-    actor sends such objects. They are registered when a function on an executor gives an object to Ray.
-    """
-
-    def __reduce__(self) -> tuple[Callable[[], None], tuple[()]]:
-        return _postpone_serializers, ()
+        restore()
 
 
 def _postpone_serializers() -> None:
-    from ray.util import serialization_addons
-
-    from ray_sched.client import nesting
-
-    register = serialization_addons.apply
-
-    def postpone(context: Any) -> None:
-        def serialize(value: Any) -> Any:
-            if nesting.caller.get() and vars(context).pop("serialize", None):
-                register(context)
-            return type(context).serialize(context, value)
-
-        context.serialize = serialize
-
-    serialization_addons.apply = postpone
+    """Do nothing. The pickled actor classes of a running group of version 0.2 call this function by name."""

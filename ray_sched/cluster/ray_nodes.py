@@ -1,32 +1,26 @@
-"""The nodes of the Ray cluster: which ones leave, and whether there is, or can be, one for an executor."""
+"""The nodes of the Ray cluster: what an executor asks for, and whether there is, or can be, a node for it."""
 
 from __future__ import annotations
 
-import json
-import logging
-from collections.abc import Mapping
+import math
 from typing import Any
 
 import ray
 
+from ray_sched.cluster import ray_internals
 from ray_sched.config import KindConfig
-
-log = logging.getLogger(__name__)
 
 
 def living_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def draining_nodes() -> set[str]:
-    """Return the ids of the nodes that are about to be taken away. Ray has no public function for it."""
-    try:
-        from ray._private.state import state
-
-        return {*state.get_draining_nodes()}
-    except Exception as error:  # another version of Ray
-        log.debug("Ray did not say which nodes are drained: %s", error)
-        return set()
+def gpus_of_each(wanted: float, executors: int, gpus: int) -> float:
+    """Return the GPUs for each of the executors on a node: as many as wanted, or an equal share."""
+    if gpus >= executors:
+        return min(wanted, gpus // executors)
+    # Ray counts in ten-thousandths, and takes a fraction from a single GPU.
+    return min(wanted, 10_000 // math.ceil(executors / gpus) / 10_000) if gpus else 0
 
 
 def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
@@ -54,7 +48,7 @@ def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
         has_labels = all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())
         if has_labels and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items()):
             return ""
-    if not is_own_cluster and _may_add_nodes(needs):
+    if not is_own_cluster and ray_internals.may_add_nodes(needs):
         return ""
     described = [
         *([f"{kind.num_cpus:g} CPUs"] if wanted["CPU"] > 1 else []),
@@ -72,27 +66,3 @@ def _matches(value: str | None, rule: str) -> bool:
     """Return whether a label's value fits a rule of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
     listed = rule.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
     return (value in [each.strip() for each in listed]) != rule.startswith("!")
-
-
-def _may_add_nodes(needs: Mapping[str, float]) -> bool:
-    """Return False if Ray's autoscaler has said that it cannot add such a node, or if there is none: then it
-    only watches nodes that were started by hand. Ray has no public function for it."""
-    try:
-        from ray._raylet import GcsClient  # type: ignore[attr-defined]
-        from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
-        from ray.experimental.internal_kv import _internal_kv_get
-
-        if first_version := _internal_kv_get("__autoscaling_status"):
-            report = json.loads(first_version).get("autoscaler_report", {})
-            types = [*report.get("active_nodes", {}), *report.get("pending_launches", {})]
-            return not types or any(not name.startswith("node_") for name in types)
-        address = ray.get_runtime_context().gcs_address
-        reply = GetClusterStatusReply.FromString(GcsClient(address).get_cluster_status(timeout_s=5))
-        state = reply.autoscaling_state
-        is_refused = any(
-            dict(request.resources_bundle) == needs for request in state.infeasible_resource_requests
-        )
-        return not is_refused or bool(state.pending_instance_requests or state.pending_instances)
-    except Exception as error:  # another version of Ray
-        log.debug("Ray did not say whether it adds nodes: %s", error)
-        return True

@@ -93,7 +93,7 @@ def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
             stdout=output,
             stderr=output,
             pass_fds=[writer],
-            env={**os.environ, **({} if config.ray_address else ray_environment.OWN_CLUSTER)},
+            env=os.environ if config.ray_address else ray_environment.for_own_cluster(os.environ),
             start_new_session=True,
         )
     os.close(writer)
@@ -138,6 +138,11 @@ def _supervise(config: Config, on_event: OnEvent) -> int:
     except RaySchedError as error:
         on_event({"error": str(error)})
         return exit_code(error)
+    except Exception as error:  # Ray's errors, for example for a runtime_env that it cannot set up
+        log.exception("the supervisor has failed")
+        reason = " ".join(str(error).strip().splitlines()[-2:])
+        on_event({"error": f"{type(error).__name__}: {reason}; see {running_groups.log_file(config.host)}"})
+        return 1
     finally:
         entry.clean_up(config.threads_stop_timeout_s)
         running_groups.forget(entry)
@@ -217,7 +222,7 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
                 raise KeyboardInterrupt from error
             log.warning("%s; trying once more", error)
             processes.end(entry.mark, grace_s=0.0)
-            address = start_local_cluster(entry.folder, show_logs=True)
+            address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
     undo.callback(disconnect)
     running_groups.set_ray_address(entry, address)
     return address

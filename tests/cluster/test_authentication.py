@@ -18,7 +18,29 @@ from tests.commands import PATIENCE_S, RAY_SCHED
 pytestmark = pytest.mark.cluster
 
 HOST = "127.0.5.91"
-LIST_FUNCTIONS = "import ray, ray_sched; print(ray.get(ray_sched.get_scheduler().list.remote('')))"
+LIST_FUNCTIONS = """
+import logging, os, ray, ray_sched
+from ray._raylet import get_authentication_mode
+from ray.util import serialization_addons
+
+def state():
+    variables = {name: value for name, value in os.environ.items() if name.startswith("RAY_")}
+    return variables, logging.getLogger("ray").handlers[:], serialization_addons.apply
+
+before, mode = state(), get_authentication_mode()
+print(ray.get(ray_sched.get_scheduler().list.remote('')))
+ray.shutdown()
+assert state() == before, (state(), before)
+assert get_authentication_mode() == mode
+"""
+IN_A_JOB = """
+import os, sys, ray_sched
+
+before = dict(os.environ)
+with ray_sched.connect() as client:
+    print(client.list())
+assert "ray" not in sys.modules and dict(os.environ) == before
+"""
 JOIN = "import ray, sys; ray.init(address=sys.argv[1])"
 
 
@@ -63,8 +85,17 @@ def address(user: User) -> str:
 def test_its_user_has_access(user: User) -> None:
     status = user.runs(*RAY_SCHED, "status", "--host", HOST, RAY_AUTH_MODE="disabled")
     assert status.stdout.startswith(f"Group {HOST}: 7 actors"), status.stderr
-    listed = user.runs(sys.executable, "-c", LIST_FUNCTIONS)
-    assert listed.stdout == "[]\n", listed.stderr
+    assert "Traceback" not in status.stderr
+
+
+def test_a_program_gets_the_scheduler_and_its_ray_stays_as_it_was(user: User) -> None:
+    listed = user.runs(sys.executable, "-c", LIST_FUNCTIONS, RAY_AUTH_MODE="disabled")
+    assert (listed.returncode, listed.stdout) == (0, "[]\n"), listed.stderr
+
+
+def test_a_job_finds_the_group_and_its_process_stays_as_it_was(user: User, address: str) -> None:
+    listed = user.runs(sys.executable, "-c", IN_A_JOB, RAY_ADDRESS=address, RAY_JOB_CONFIG_JSON_ENV_VAR="{}")
+    assert (listed.returncode, listed.stdout) == (0, "[]\n"), listed.stderr
 
 
 def test_rays_own_commands_find_it(user: User, address: str) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from ray_sched.cluster import group, names
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.ray_nodes import gpus_of_each
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
 from tests.cluster import standins
@@ -39,6 +40,24 @@ def config(tmp_path: Path, request: pytest.FixtureRequest) -> Config:
 def calls(config: Config) -> list[str]:
     """The calls of `ready` and `stop` that the stand-ins have noted."""
     return Path(config.kvs.path).read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    ("wanted", "executors", "gpus", "share"),
+    [
+        (1, 2, 2, 1),
+        (1, 2, 8, 1),
+        (2, 2, 8, 2),
+        (2, 2, 3, 1),
+        (0.25, 2, 1, 0.25),
+        (1, 5, 2, 0.3333),
+        (1, 2, 0, 0),
+    ],
+)
+def test_gpu_executors_share_gpus_only_if_there_are_too_few(
+    wanted: float, executors: int, gpus: int, share: float
+) -> None:
+    assert gpus_of_each(wanted, executors, gpus) == share
 
 
 def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Config) -> None:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
+import pickle
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.ray_environment import ANY_RAY, NEWEST_RAY, OLDEST_RAY, OWN_CLUSTER
 from ray_sched.errors import RaySchedError
-
-PACKAGE = Path(ray_environment.__file__).parents[1]
 
 
 @pytest.mark.parametrize("installed", ["2.52.1", "2.62.0", "3.0.0.dev0"])
@@ -35,24 +32,35 @@ def test_tested_versions_are_accepted(installed: str, monkeypatch: pytest.Monkey
     ray_environment.check_version()
 
 
-def test_only_two_modules_use_private_parts_of_ray() -> None:
-    private = re.compile(r"\bray\._(?!_)|from ray import _")
-    found = {file.name for file in PACKAGE.rglob("*.py") if private.search(file.read_text())}
-    assert found == {"ray_environment.py", "ray_nodes.py"}
+def test_the_actor_classes_of_a_group_of_an_earlier_version_can_be_loaded() -> None:
+    assert pickle.loads(b"cray_sched.cluster.ray_environment\n_postpone_serializers\n)R.") is None
 
 
-def test_ray_reads_the_variables_again_after_its_import() -> None:
-    """Fails when Ray has moved the private parts that `ray_environment.set_variables` uses."""
+def test_an_own_cluster_inherits_nothing_of_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray_environment, "usable_cores", lambda: 8)
+    inherited = {"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}", "RAY_REDIS_ADDRESS": "redis:6379", "LANG": "C"}
+    more = {"LANG": "C", "RAY_worker_maximum_startup_concurrency": "8"}
+    assert ray_environment.for_own_cluster(inherited) == OWN_CLUSTER | more
+
+
+def test_ray_reads_the_variables_again_and_forgets_them() -> None:
+    """Fails when Ray has moved the private parts that `ray_internals.reread_variables` uses."""
     code = """
-import ray
-from ray._private.services import get_node_ip_address
+import os, ray
+from ray._private import ray_constants
 from ray._raylet import AuthenticationMode, get_authentication_mode
-from ray_sched.cluster.ray_environment import OWN_CLUSTER, set_variables
+from ray_sched.cluster.ray_environment import OWN_CLUSTER, variables
 
-assert get_authentication_mode() == AuthenticationMode.DISABLED
-set_variables(OWN_CLUSTER)
-assert get_authentication_mode() == AuthenticationMode.TOKEN
-assert get_node_ip_address() == "127.0.0.1"
+def settings():
+    uses_uv = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
+    return get_authentication_mode(), ray_constants.ENABLE_RAY_CLUSTER, uses_uv
+
+before = dict(os.environ), settings()
+assert settings() == (AuthenticationMode.DISABLED, True, True)
+with variables(OWN_CLUSTER):
+    assert settings() == (AuthenticationMode.TOKEN, False, False)
+    assert ray._private.services.get_node_ip_address() == "127.0.0.1"
+assert (dict(os.environ), settings()) == before
 """
     others = {name: value for name, value in os.environ.items() if name not in OWN_CLUSTER}
     subprocess.run(

@@ -1,0 +1,134 @@
+"""All uses of Ray's private parts. Ray has no public way to do any of this.
+
+Rules of this file:
+1. Each function has a fallback for a version of Ray in which its part has changed.
+2. No change to Ray outlives the block that needs it.
+3. Ray is imported only when it is needed: it reads environment variables at that moment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+log = logging.getLogger(__name__)
+
+_CONSTANTS: Final = {
+    "ENABLE_RAY_CLUSTER": "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER",
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "RAY_ENABLE_UV_RUN_RUNTIME_ENV",
+}
+"""Constants of Ray, and the variables from which it takes them. All are true by default on Linux."""
+
+
+@contextlib.contextmanager
+def _guarded(purpose: str, level: int = logging.DEBUG) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # another version of Ray may raise anything
+        log.log(level, "Ray did not %s: %r", purpose, error)
+
+
+def reread_variables() -> None:
+    """Let Ray read its environment variables again, if it is imported already.
+
+    A connection keeps its RAY_AUTH_MODE. Fallback: Ray keeps the values from its import.
+    """
+    if "ray" not in sys.modules:
+        return
+    with _guarded("read RAY_AUTH_MODE again"):
+        import ray
+        from ray._raylet import Config  # type: ignore[attr-defined]
+
+        if not ray.is_initialized():
+            Config.initialize("")
+    with _guarded("read its variables again"):
+        from ray._private import ray_constants
+
+        for constant, variable in _CONSTANTS.items():
+            setattr(ray_constants, constant, ray_constants.env_bool(variable, True))
+
+
+def after_shutdown(undo: Callable[[], None]) -> None:
+    """Call `undo` when `ray.shutdown` has ended the present connection. Fallback: it is never called."""
+    with _guarded("say when its connection ends"):
+        import ray
+
+        weakref.finalize(ray.get_runtime_context().worker.node, undo).atexit = False
+
+
+@contextlib.contextmanager
+def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
+    """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
+
+    `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
+    and sends usage statistics, which are both turned off. Fallback: `ray.init` starts them.
+    """
+
+    def put_off(start: Callable[..., None]) -> Callable[..., None]:
+        def remember(*args: Any, **keywords: Any) -> None:
+            later.append(
+                _guarded("start a helper process", logging.WARNING)(lambda: start(*args, **keywords))
+            )
+
+        return remember
+
+    with contextlib.ExitStack() as undo:
+        with _guarded("leave out its helper processes"):
+            from ray._private.node import Node
+
+            for name in ("start_monitor", "start_log_monitor", "start_api_server"):
+                start = getattr(Node, name)
+                undo.callback(setattr, Node, name, start)
+                setattr(Node, name, (lambda *_, **__: None) if name == "start_api_server" else put_off(start))
+        yield
+
+
+def draining_nodes() -> set[str]:
+    """Return the ids of the nodes that are about to be taken away. Fallback: none."""
+    with _guarded("say which nodes are drained"):
+        from ray._private.state import state
+
+        return {*state.get_draining_nodes()}
+    return set()
+
+
+def may_add_nodes(needs: Mapping[str, float]) -> bool:
+    """Return False if Ray's autoscaler has said that it cannot add such a node, or if there is none: then it
+    only watches nodes that were started by hand. Fallback: True."""
+    with _guarded("say whether it adds nodes"):
+        import ray
+        from ray._raylet import GcsClient  # type: ignore[attr-defined]
+        from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
+        from ray.experimental.internal_kv import _internal_kv_get
+
+        if first_version := _internal_kv_get("__autoscaling_status"):
+            report = json.loads(first_version).get("autoscaler_report", {})
+            types = [*report.get("active_nodes", {}), *report.get("pending_launches", {})]
+            return not types or any(not name.startswith("node_") for name in types)
+        address = ray.get_runtime_context().gcs_address
+        reply = GetClusterStatusReply.FromString(GcsClient(address).get_cluster_status(timeout_s=5))
+        state = reply.autoscaling_state
+        is_refused = any(
+            dict(request.resources_bundle) == needs for request in state.infeasible_resource_requests
+        )
+        return not is_refused or bool(state.pending_instance_requests or state.pending_instances)
+    return True
+
+
+def is_in_mode(mode: int) -> bool:
+    """Return whether this process is connected in this mode, such as `ray.LOCAL_MODE`. Fallback: False."""
+    with _guarded("say in which mode it runs"):
+        import ray
+
+        return bool(ray.is_initialized() and ray.get_runtime_context().worker.mode == mode)
+    return False
+
+
+def concurrency_group(method: Callable[..., Any]) -> str:
+    """Return the concurrency group that `ray.method` has given to a method. Fallback: the default one, ""."""
+    return getattr(method, "__ray_concurrency_group__", "")
