@@ -18,6 +18,7 @@ from ray_sched.client.function_code import is_async, is_generator
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.registration import Registration
 from ray_sched.client.session import Session
+from ray_sched.pickling import by_value
 
 MAX_TEMPLATES: Final = 200
 MAX_ITEMS: Final = 200
@@ -118,3 +119,12 @@ def _call_closure(is_value: tuple[bool, ...], template: FunctionType, values: li
 
 def _call_partial(function: Callable[..., Any], values: list[Any], *args: Any) -> Any:
     return function(*values[0], *args, **values[1])
+
+
+def _helper(name: str) -> Any:
+    return globals()[name]
+
+
+# An original executor may join the group after this client.
+for _each in (_with_values, _call_closure, _call_partial):
+    by_value(_each, _helper, _each.__name__)

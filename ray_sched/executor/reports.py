@@ -119,7 +119,12 @@ class Reports:
         response_id = answer_name((self._ip, self._tid), pin.name)
         answer = cb.GenericResponse(success=success, response_id=response_id, error=error)
         with self._lock:
-            self._push(tcp(pin.response_address, PIN_ACCEPT), answer.SerializeToString())
+            try:
+                address = tcp(pin.response_address, PIN_ACCEPT)
+            except ValueError:
+                self._warnings.add("A pin has no valid address", repr(pin.response_address[:100]))
+            else:
+                self._push(address, answer.SerializeToString())
 
     def departed(self) -> None:
         """Report to the management node that this executor has left, if it was told to."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
+import pickle
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -158,6 +161,27 @@ def test_an_original_executor_gets_a_large_argument_of_a_dag_in_the_message(neig
     neighbours.client.call_dag("sizes", {"size": [LARGE]})
     (schedule,) = executor.wait_for("schedule")
     assert [from_value(value) for value in schedule.arguments["size"].values] == [LARGE]
+
+
+class WithoutRaySched(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        assert not module.startswith("ray_sched"), f"an original executor has no {module}"
+        return super().find_class(module, name)
+
+
+def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neighbours) -> None:
+    neighbours.client.has_only_ours = True  # as if it had connected before
+    executor = neighbours.original_executor()
+    for number in range(3):
+        neighbours.client.submit(lambda x, number=number: x + number, 10)
+        neighbours.client.submit(partial(max, 20 + number), 10)
+    results = [
+        WithoutRaySched(io.BytesIO(m.Value.FromString(call.function).body)).load()(
+            None, *map(from_value, call.arguments.values)
+        )
+        for call in executor.wait_for("call", 6)
+    ]
+    assert sorted(results) == [10, 11, 12, 20, 21, 22]
 
 
 def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:

@@ -60,6 +60,17 @@ def test_a_function_that_cannot_be_loaded_is_not_pinned(bench: Bench) -> None:
         assert (answer.success, answer.error) == (False, error)
 
 
+def test_a_pin_with_a_bad_address_gets_no_answer(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    bench.register("incr", incr)
+    bench.start()
+    bench.push(
+        ports.CLASSIC.pin, internal.PinFunction(name="incr", response_address="a:b").SerializeToString()
+    )
+    eventually(lambda: "A pin has no valid address" in caplog.text, "the executor warns")
+    assert bench.pin("incr").success
+    assert len(bench.scheduler.all("pin_accept")) == 1
+
+
 def test_the_management_node_hears_statuses_and_statistics(bench: Bench) -> None:
     bench.register("incr", incr)
     bench.start(config=bench.config.replace(mgmt=bench.ip, **{"constants.status_period_s": 0.2}))
