@@ -41,7 +41,7 @@ install-project = $(1)/bin/python -m pip install --quiet --no-deps --no-build-is
 JOBS ?= 2
 
 LOCAL_VENV := .venv-local-mode
-LOCAL_TESTS := tests/local_mode tests/core/test_dispatch.py tests/core/test_pinning.py tests/core/test_updates.py
+LOCAL_TESTS := tests/local_mode tests/core/calls/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
 
 METRICS_VENV := .venv-metrics
 TOUR := tests/nodes/test_tour.py

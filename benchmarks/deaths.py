@@ -141,7 +141,7 @@ class Stage:
         from ray.cluster_utils import Cluster
 
         from ray_sched.cluster.group import Group
-        from ray_sched.cluster.ray_cluster import connect
+        from ray_sched.cluster.launch.ray_cluster import connect
 
         self.cluster = Cluster(
             initialize_head=True,
@@ -209,7 +209,7 @@ class Stage:
         self.cluster.remove_node(node, allow_graceful=False)
 
     def close(self) -> None:
-        from ray_sched.cluster.ray_cluster import disconnect
+        from ray_sched.cluster.launch.ray_cluster import disconnect
 
         self.client.close()
         self.group.stop(30.0)

@@ -16,13 +16,13 @@ from typing import Final
 
 from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dag_plans import plan_of
-from ray_sched.core.destination import of_one_shot, without_continuation
-from ray_sched.core.dispatch import Dispatcher
-from ray_sched.core.executor import Status
-from ray_sched.core.executor_table import ExecutorTable
+from ray_sched.core.calls.destination import of_one_shot, without_continuation
+from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.placement.executor import Status
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, parse
 

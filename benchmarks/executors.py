@@ -23,9 +23,9 @@ from typing import Final
 import zmq
 
 from benchmarks.helper import end_with_parent, say_ready
-from ray_sched.core.call_messages import NUMBER_TAG
-from ray_sched.core.executor_table import COUNT_MASK
-from ray_sched.core.pins import answer_name
+from ray_sched.core.calls.call_messages import NUMBER_TAG
+from ray_sched.core.pins.events import answer_name
+from ray_sched.core.placement.executor_table import COUNT_MASK
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.ports import PIN_ACCEPT, STATUS, WIDE, tcp

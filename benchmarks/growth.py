@@ -26,7 +26,7 @@ from benchmarks.processes import usage
 from benchmarks.scheduler import Scheduler
 from ray_sched.client.client import Client
 from ray_sched.errors import RaySchedError
-from ray_sched.values import dumps
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 
 IP: Final = "127.0.6.14"

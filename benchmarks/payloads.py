@@ -8,7 +8,7 @@ import uuid
 from typing import Final
 
 from ray_sched.reference import CloudburstReference
-from ray_sched.values import to_value
+from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 EXECUTORS: Final = 3

@@ -25,7 +25,7 @@ from benchmarks import payloads, stamps
 from benchmarks.bench import Check, Numbers, Result, Settings
 from benchmarks.helper import Helper
 from benchmarks.scheduler import Scheduler
-from ray_sched.values import dumps, from_value, to_value
+from ray_sched.serialization.values import dumps, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import DAG_CALL, DAG_CREATE, FUNCTION_CREATE, tcp
 

@@ -33,13 +33,13 @@ import zmq
 
 import ray_sched
 from benchmarks.scheduler import ENVIRONMENT, START_S, Scheduler
-from ray_sched import config_loading
+from ray_sched.cluster.launch import config_loading
 from ray_sched.errors import TimedOutError
+from ray_sched.serialization.values import loads, to_value
 from ray_sched.sim.outcome import Outcome
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.traffic import Arrival, arrivals
 from ray_sched.sim.world import simulate
-from ray_sched.values import loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.ports import DAG_CALL, STATUS, tcp

@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 
 import ray_sched
-from ray_sched import config_loading
 from ray_sched.cli.main import main as command_line
+from ray_sched.cluster.launch import config_loading
 from ray_sched.observe.metrics import METRICS
 
 

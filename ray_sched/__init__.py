@@ -11,23 +11,27 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from ray_sched.errors import *  # noqa: F403
+from ray_sched.moved import FormerNames as _FormerNames
+
+sys.meta_path.insert(0, _FormerNames())
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client as Client
     from ray_sched.client.connecting import connect as connect
     from ray_sched.client.functions import RemoteFunction as RemoteFunction
     from ray_sched.client.future import Future as Future
-    from ray_sched.client.nesting import library as library
     from ray_sched.client.request_builders import Continuation as Continuation
     from ray_sched.client.request_builders import DagFunction as DagFunction
     from ray_sched.client.streams import Stream as Stream
+    from ray_sched.cluster.launch.own_group import start as start
     from ray_sched.cluster.lookup import get_scheduler as get_scheduler
-    from ray_sched.cluster.own_group import start as start
     from ray_sched.config import Config as Config
     from ray_sched.reference import CloudburstReference as CloudburstReference
+    from ray_sched.runtime.nesting import library as library
 
     __version__: str
 else:  # type checkers would accept any name
@@ -41,8 +45,8 @@ else:  # type checkers would accept any name
         "RemoteFunction": "client.functions",
         "connect": "client.connecting",
         "get_scheduler": "cluster.lookup",
-        "library": "client.nesting",
-        "start": "cluster.own_group",
+        "library": "runtime.nesting",
+        "start": "cluster.launch.own_group",
         "Stream": "client.streams",
     }
 

@@ -47,7 +47,7 @@ def group_host() -> str | None:
 
 def _print_host() -> None:
     """Join the Ray cluster whose address is this process's first argument, and print its group's address."""
-    from ray_sched.cluster import ray_cluster
+    from ray_sched.cluster.launch import ray_cluster
 
     try:
         ray_cluster.connect(sys.argv[1])

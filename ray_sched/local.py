@@ -19,9 +19,10 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names, ray_cluster
-from ray_sched.cluster.bound_ports import check_free
+from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import Group, OnReady
+from ray_sched.cluster.launch import ray_cluster
+from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.config import Config
 from ray_sched.errors import NoLocalModeError
 

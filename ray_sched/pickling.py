@@ -21,9 +21,9 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle
 
-from ray_sched import own_modules
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
+from ray_sched.serialization import own_modules
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 _CLOUDPICKLE: Final = cloudpickle.Pickler.__module__

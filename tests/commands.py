@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from ray_sched.cluster.bound_ports import group_ports
+from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.config import Config
 
 RAY_SCHED = [sys.executable, "-m", "ray_sched.cli.main"]

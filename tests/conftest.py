@@ -51,7 +51,7 @@ def logging_kept() -> Iterator[None]:
 def part(nodeid: str) -> str:
     """Return the file or folder whose tests must run in one process: they share a cluster or addresses."""
     file = PurePosixPath(nodeid.partition("::")[0])
-    by_file = file.parent.name in BY_FILE
+    by_file = file.parts[1] in BY_FILE
     return str(file if by_file else PurePosixPath(*file.parts[:2]))
 
 

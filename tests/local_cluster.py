@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ray_sched.cluster.ray_cluster import disconnect, start_local_cluster
+from ray_sched.cluster.launch.ray_cluster import disconnect, start_local_cluster
 from ray_sched.errors import NotRunningError
 
 

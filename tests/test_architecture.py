@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import ast
+import importlib
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import ray_sched
+from ray_sched.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
-    {"cli"},
+    {"cli", "local"},
     {"web"},
     {"control", "executor"},
-    {"ingress"},
+    {"ingress", "relay"},
     {"cluster"},
-    {"client"},
-    {"kvs"},
-    {"observe", "sim"},
+    {"client", "inside_ray"},
+    {"code", "runtime"},
+    {"kvs", "observe", "sim"},
     {"core"},
+    {"blobs", "serialization", "journal", "config", "pickling", "reference"},
     {"wire"},
+    {"errors", "moved"},
 )
-"""A folder may import from its own layer and from those below."""
+"""A folder, or a module beside the folders, may import from its own layer and from those below."""
+FOR_FUNCTIONS = ("ray_sched.client.connecting", "ray_sched.client.state")
+"""What executors import from the client: functions use it."""
 NOT_IN_CORE = {"ray", "zmq", "time", "threading", "asyncio", "socket", "os"}
 """The core only decides. It may import `random` for the type: its callers create the generators."""
 
@@ -42,15 +50,34 @@ def imported(file: Path) -> Iterator[str]:
 
 
 def test_no_folder_imports_one_above_it() -> None:
-    layer_of = {folder: number for number, layer in enumerate(LAYERS) for folder in layer}
-    folders = {path.parent.name for path in ROOT.glob("*/__init__.py")}
-    assert folders == set(layer_of)
-    for folder, layer in layer_of.items():
-        for file in (ROOT / folder).rglob("*.py"):
-            for name in imports(file):
-                parts = name.split(".")
-                if parts[0] == "ray_sched" and len(parts) > 1 and parts[1] in layer_of:
-                    assert layer_of[parts[1]] >= layer, f"{file.relative_to(ROOT)} imports {name}"
+    layer_of = {room: number for number, layer in enumerate(LAYERS) for room in layer}
+    files = {file: file.relative_to(ROOT).parts[0].removesuffix(".py") for file in ROOT.rglob("*.py")}
+    assert {*files.values()} == {*layer_of, "__init__"}
+    upward = {
+        (room, name.split(".")[1])
+        for file, room in files.items()
+        for name in imports(file)
+        if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(room, 0)
+    }
+    assert upward == {("inside_ray", "cluster")}  # only in programs that use Ray themselves
+
+
+def test_executors_import_only_the_client_that_functions_use() -> None:
+    names = {name for file in (ROOT / "executor").rglob("*.py") for name in imports(file)}
+    assert {name.rpartition(".")[0] for name in names if name.startswith("ray_sched.client")} == {
+        *FOR_FUNCTIONS
+    }
+
+
+def test_each_folder_is_small_and_says_what_it_holds() -> None:
+    for init in ROOT.rglob("__init__.py"):
+        assert len([*init.parent.glob("*.py")]) <= (8 if init.parent == ROOT else 20), init.parent
+        assert ast.get_docstring(ast.parse(init.read_text())), init
+
+
+@pytest.mark.parametrize("former", MOVED)
+def test_a_former_name_gives_the_module_that_has_moved(former: str) -> None:
+    assert importlib.import_module(former) is importlib.import_module(MOVED[former])
 
 
 def test_no_imports_in_a_circle() -> None:
@@ -75,7 +102,5 @@ def test_the_core_has_no_clock_no_threads_and_no_network() -> None:
 
 
 def test_all_sockets_come_from_contexts_with_keep_alive() -> None:
-    makers = [
-        str(file.relative_to(ROOT)) for file in ROOT.rglob("*.py") if "zmq.Context(" in file.read_text()
-    ]
+    makers = [file for file in ROOT.rglob("*.py") if "zmq.Context(" in file.read_text()]
     assert makers == [ROOT / "wire/sockets.py"]

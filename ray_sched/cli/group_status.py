@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from ray_sched.cluster import running_groups
+from ray_sched.cluster.launch import running_groups
 from ray_sched.config import Config
-from ray_sched.core.programs import DETACHED
+from ray_sched.core.calls.programs import DETACHED
 from ray_sched.errors import NotRunningError
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def attached(config: Config) -> Iterator[Group]:
             else f"no scheduler group of this user runs on {config.host}; "
             f"start one with: ray-sched up --host {config.host}"
         )
-    from ray_sched.cluster.ray_cluster import connect, disconnect
+    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
 
     connect(ray_address)
     from ray_sched.cluster.group import Group

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from ray_sched.cluster import running_groups
+from ray_sched.cluster.launch import running_groups
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
 

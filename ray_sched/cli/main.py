@@ -14,9 +14,9 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from ray_sched import config_loading
+from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
-from ray_sched.core.programs import is_program
+from ray_sched.core.calls.programs import is_program
 from ray_sched.errors import RaySchedError
 from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
 from ray_sched.wire.ports import LAYOUTS
@@ -65,7 +65,7 @@ class _Commands(click.Group):
         try:
             return super().invoke(ctx)
         except RaySchedError as error:
-            from ray_sched.cluster.supervisor import exit_code
+            from ray_sched.cluster.launch.supervisor import exit_code
 
             message = str(error)
             if type(error).__module__ != RaySchedError.__module__:  # made for a function's own exception

@@ -16,11 +16,12 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from ray_sched.cluster import ray_environment, running_groups
-from ray_sched.cluster.bound_ports import check_free
-from ray_sched.cluster.processes import machine, start_time
-from ray_sched.cluster.running_groups import RunningGroup
-from ray_sched.cluster.supervisor import (
+from ray_sched.cluster import ray_environment
+from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.processes import machine, start_time
+from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.cluster.launch.supervisor import (
     DETACH,
     INTERRUPTED,
     OnEvent,
@@ -97,7 +98,7 @@ def _signals_interrupt() -> Iterator[None]:
 
 
 def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
-    from ray_sched.cluster.ray_cluster import connect, disconnect
+    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
 
     pid = os.getpid()
     entry = RunningGroup(

@@ -7,8 +7,8 @@ import signal
 import time
 from typing import Final
 
-from ray_sched.cluster import running_groups
-from ray_sched.cluster.running_groups import RunningGroup
+from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, RaySchedError
 
@@ -60,7 +60,7 @@ def _stop_supervisor(entry: RunningGroup, timeout_s: float) -> None:
 
 def _stop_actors(name: str, ray_address: str, timeout_s: float, may_be_gone: bool = False) -> bool:
     """Return false if the group is gone; raise NotRunningError instead unless it `may_be_gone`."""
-    from ray_sched.cluster.ray_cluster import connect, disconnect
+    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
 
     connect(ray_address)
     from ray_sched.cluster import names

@@ -11,28 +11,24 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from ray_sched.client import tracing
-from ray_sched.client.captured import Captured
-from ray_sched.client.closures import Closures
-from ray_sched.client.connection import Connection
 from ray_sched.client.dags import RemoteDag
-from ray_sched.client.function_code import build_function
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
 from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.registration import LatestFunctions, Registration
-from ray_sched.client.request_builders import (
-    Continuation,
-    check_consistency,
-    check_name,
-    check_replicas,
-)
+from ray_sched.client.request_builders import Continuation, check_consistency, check_replicas
 from ray_sched.client.session import not_registered
 from ray_sched.client.stored_values import StoredValues
-from ray_sched.core.registry import arguments_of
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.uploads.closures import Closures
+from ray_sched.client.uploads.registration import LatestFunctions, Registration
+from ray_sched.code.captured import Captured
+from ray_sched.code.function_code import build_function
+from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
+from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

@@ -9,13 +9,13 @@ import time
 from typing import Final
 
 from ray_sched import pickling
-from ray_sched.client import nesting
 from ray_sched.client.client import Client
-from ray_sched.client.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.port_probe import find_ports
+from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.port_probe import find_ports
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
 from ray_sched.kvs.client import KvsClient
+from ray_sched.runtime import nesting
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys

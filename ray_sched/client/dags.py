@@ -11,14 +11,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.function_code import build_function
 from ray_sched.client.functions import bind
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
-from ray_sched.client.registration import Snapshot
 from ray_sched.client.request_builders import DagFunction
 from ray_sched.client.session import RENEW_S, Session
-from ray_sched.core.registry import GENERATED_MARK, arguments_of
+from ray_sched.client.uploads.registration import Snapshot
+from ray_sched.code.function_code import build_function
+from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import DagExistsError, InvalidDagError, RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 

@@ -9,14 +9,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.captured import HasFunction
-from ray_sched.client.function_code import is_async, is_generator
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
-from ray_sched.client.registration import Registration, qualified_name
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
-from ray_sched.core.registry import SEVERAL
+from ray_sched.client.uploads.registration import Registration, qualified_name
+from ray_sched.code.captured import HasFunction
+from ray_sched.code.function_code import is_async, is_generator
+from ray_sched.core.catalog.registry import SEVERAL
 from ray_sched.errors import RaySchedError
 from ray_sched.pickling import by_value
 
@@ -141,7 +141,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         )
 
     def many(self) -> Callable[..., Future[Any]] | None:
-        """Return what calls `executor.calling.call_several`; None if each call has to be one by itself."""
+        """Return what calls `executor.run.calling.call_several`; None if each call has to be one by
+        itself."""
         options = self._options
         if (
             options.retries

@@ -12,20 +12,17 @@ from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from ray_sched.client import nesting
-from ray_sched.client.remote_errors import error_of
 from ray_sched.errors import BadMessageError, TimedOutError, why_command
 from ray_sched.kvs.lattices import (
-    LWW,
     Lattice,
-    MultiCausal,
     OrderedSetLattice,
-    Priority,
     SetLattice,
-    SingleCausal,
 )
+from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.reference import CloudburstReference
-from ray_sched.values import as_error, dumps, from_value, loads
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import error_of
+from ray_sched.serialization.values import as_error, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -264,26 +261,3 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             return None, BadMessageError(f"the result of {self.what} cannot be read: {error}")
         refusal = as_error(result) if type(result) is tuple else None
         return (result, None) if refusal is None else (None, error_of(value, refusal, self.what, self.why))
-
-
-def object_in(lattice: Lattice) -> Any:
-    """Return the object that a key holds. A set becomes a list, because original clients store lists as sets.
-
-    Of several concurrent causal writes, return the first in byte order. Raises BadMessageError.
-    """
-    if isinstance(lattice, (SetLattice, OrderedSetLattice)):
-        # Programs with other versions of Python may have written the same members as other bytes.
-        members = {dumps(member): member for member in map(loads, lattice.values)}
-        return [members[raw] for raw in sorted(members)]
-    return loads(payload_of(lattice))
-
-
-def payload_of(lattice: Lattice) -> bytes:
-    """Return the value of a lattice that has one; of concurrent writes the first. Raises BadMessageError."""
-    if isinstance(lattice, (LWW, Priority)):
-        return lattice.value
-    if isinstance(lattice, (SingleCausal, MultiCausal)) and lattice.values:
-        return min(lattice.values)
-    raise BadMessageError(
-        f"a {type(lattice).__name__} is not a single value: read it with the key-value store's client"
-    )

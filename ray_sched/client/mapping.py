@@ -25,7 +25,6 @@ from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
-from ray_sched.client.remote_errors import RemoteTraceback, error_of
 from ray_sched.client.shared_values import Shared
 from ray_sched.errors import (
     BadMessageError,
@@ -35,6 +34,7 @@ from ray_sched.errors import (
     TimedOutError,
 )
 from ray_sched.reference import CloudburstReference
+from ray_sched.runtime.remote_errors import RemoteTraceback, error_of
 from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
-from ray_sched.client import nesting
-from ray_sched.client.arguments import Needs, add_arguments
-from ray_sched.core.registry import GENERATED_MARK, is_private
-from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
-from ray_sched.values import dumps_small, forms_of
+from ray_sched.client.calls.arguments import Needs, add_arguments
+from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
+from ray_sched.errors import BadMessageError, InvalidDagError
+from ray_sched.runtime import nesting
+from ray_sched.serialization.values import dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
-from ray_sched.wire.codec import delimited
+from ray_sched.wire.codec import check_name, delimited
 
 CONSISTENCIES: Final = {"normal": cb.NORMAL, "single": cb.SINGLE, "multi": cb.MULTI}
 _ID: Final = cb.FunctionCall.ID_FIELD_NUMBER
@@ -215,17 +215,6 @@ def build_dag_call(
         call = call.continuation.call
         call.CopyFrom(cb.DagCall(**common))
         continuation = continuation.continuation
-
-
-def check_name(what: str, name: Any, kind: type[RaySchedError] = BadMessageError) -> str:
-    """Return the name if it is valid: a string that is not empty. `what` says in errors whose name it is."""
-    if not isinstance(name, str) or not name:
-        raise kind(f"{what} needs a name that is a string and not empty, not {name!r}")
-    try:
-        name.encode()
-    except UnicodeEncodeError as error:
-        raise kind(f"{what} needs a name that can be written as UTF-8: {error}") from error
-    return name
 
 
 def check_consistency(name: str) -> cb.ConsistencyType:

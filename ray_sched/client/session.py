@@ -10,15 +10,22 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from ray_sched import shared_files
-from ray_sched.client import sources
-from ray_sched.client.calls import Calls
-from ray_sched.client.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.future import Future, payload_of
-from ray_sched.client.large_variables import Piece
-from ray_sched.client.replies import refusal, response_in
+from ray_sched.blobs import shared_files
+from ray_sched.client.calls.sending import Calls
+from ray_sched.client.future import Future
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
-from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, LASTING_PROGRAM, kinds_in
+from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.replies import refusal, response_in
+from ray_sched.code import sources
+from ray_sched.code.large_variables import Piece
+from ray_sched.core.catalog.registry import (
+    EXPIRES_S,
+    FUNCTIONS,
+    GENERATED_MARK,
+    KINDS,
+    LASTING_PROGRAM,
+    kinds_in,
+)
 from ray_sched.errors import (
     DagExistsError,
     FunctionNotFoundError,
@@ -30,8 +37,9 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.value_parts import PART_BYTES
-from ray_sched.values import loads_stored
+from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at

@@ -13,17 +13,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from ray_sched.client import nesting
-from ray_sched.client.connection import Connection
+from ray_sched.blobs.shared_files import digest
 from ray_sched.client.future import Future
-from ray_sched.client.presence import at_exit
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.unused import when_unused
-from ray_sched.core.destination import SHARED_VALUES
-from ray_sched.core.registry import EXPIRES_S
+from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
-from ray_sched.shared_files import digest
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import shared_value_gone
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
@@ -45,20 +46,13 @@ class Shared(Generic[T]):
     __copy__ = __deepcopy__
 
 
-def gone() -> KeyMissingError:
-    return KeyMissingError(
-        "a value from client.share is gone, because its program has ended or the group was started anew: "
-        "share it again, or keep it with client.put"
-    )
-
-
 def _value_of(key: str) -> Any:
     if nesting.home is None or nesting.home.read is None:
         return Shared(key)
     try:
         return nesting.home.read(key)
     except KeyMissingError:
-        raise gone() from None
+        raise shared_value_gone() from None
 
 
 class SharedValues:

@@ -10,14 +10,15 @@ from __future__ import annotations
 import threading
 import uuid
 from collections import Counter as Counts
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, Final
 
-from ray_sched.client.request_builders import check_name
 from ray_sched.errors import BadMessageError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
-from ray_sched.values import dumps, dumps_as_original, loads
+from ray_sched.kvs.objects import set_lattice
+from ray_sched.serialization.values import dumps, loads
+from ray_sched.wire.codec import check_name
 
 DIGIT_BITS: Final = 16
 """The entries of a clock have 32 bits. So a number is added in digits of 16 bits, each to its own entry."""
@@ -137,12 +138,6 @@ class SharedSet:
 
     def __repr__(self) -> str:
         return f"SharedSet({self.key!r})"
-
-
-def set_lattice(members: Iterable[Any], as_original: bool = False) -> SetLattice:
-    """Return a set for the store, where two members are equal if their bytes are. With `as_original`, these
-    are the bytes that original programs write."""
-    return SetLattice(frozenset(map(dumps_as_original if as_original else dumps, members)))
 
 
 class SharedDict(MutableMapping[Any, Any]):

@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 from typing import Any, TypeVar, cast
 
-from ray_sched.client.connection import Connection
-from ray_sched.client.found_calls import FoundCalls
-from ray_sched.client.future import object_in
-from ray_sched.client.request_builders import check_name
+from ray_sched.client.calls.found_calls import FoundCalls
 from ray_sched.client.session import Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError, OtherPythonError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import is_fallback_error
-from ray_sched.values import dumps
+from ray_sched.kvs.objects import object_in
+from ray_sched.serialization.values import dumps
+from ray_sched.wire.codec import check_name
 
 T = TypeVar("T")
 

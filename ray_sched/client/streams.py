@@ -1,4 +1,4 @@
-"""The items of a generator as they come: `function.stream(...)`. See `executor/generators.py`."""
+"""The items of a generator as they come: `function.stream(...)`. See `executor/run/generators.py`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
-from ray_sched.client import nesting
-from ray_sched.client.connection import Connection
 from ray_sched.client.future import Future
+from ray_sched.client.transport.connection import Connection
 from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
-from ray_sched.values import loads
+from ray_sched.runtime import nesting
+from ray_sched.serialization.values import loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS, parse

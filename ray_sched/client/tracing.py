@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
-from ray_sched.client.captured import HasFunction
+from ray_sched.code.captured import HasFunction
 from ray_sched.errors import InvalidDagError
 from ray_sched.pickling import by_value
 

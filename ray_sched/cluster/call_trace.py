@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ray_sched.core.history import TraceLine
+from ray_sched.core.stats.history import TraceLine
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Starts executors anywhere in the Ray cluster, and watches all of them.
 
 They are ordinary actors that ask Ray for what their kind needs. If there is no room, Ray's
-autoscaler adds a node. A thread of the Policy starts and ends as many as `core.scaling` decides.
+autoscaler adds a node. A thread of the Policy starts and ends as many as `core.placement.scaling` decides.
 
 It always has a call waiting in each executor, which fails within milliseconds if the executor's process dies.
 Executors are detached actors, so that a restarted Policy finds them by name.
@@ -32,9 +32,9 @@ from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.messages import ExecutorInfo, Supply, SupplyOfKind
 from ray_sched.config import Config, KindConfig
-from ray_sched.core.executor import Address
-from ray_sched.core.scaling import Needed, Placed, Scaling
-from ray_sched.cores import usable_cores
+from ray_sched.config.cores import usable_cores
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.scaling import Needed, Placed, Scaling
 from ray_sched.errors import RaySchedError
 from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS

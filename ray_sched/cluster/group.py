@@ -24,8 +24,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_sched.cluster import local_mode, names, reservations
 from ray_sched.cluster.actor_client import unwrap_error
-from ray_sched.cluster.bound_ports import group_ports
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
+from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.ray_nodes import gpus_of_each, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.cluster import running_groups
+from ray_sched.cluster.launch import running_groups
 from ray_sched.errors import NotRunningError
 
 
@@ -25,7 +25,8 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
     """
     import ray
 
-    from ray_sched.cluster import names, ray_cluster
+    from ray_sched.cluster import names
+    from ray_sched.cluster.launch import ray_cluster
 
     if not ray.is_initialized():
         if address is None:

@@ -1,4 +1,4 @@
-"""Messages between the actors of a group. `core.updates` has those from the Scheduler to the Ingress.
+"""Messages between the actors of a group. `core.catalog.updates` has those from the Scheduler to the Ingress.
 
 `at` is a time in seconds of the node's monotonic clock.
 """
@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.pins import Pin
-from ray_sched.core.scaling import Needed, ToAdd
+from ray_sched.core.pins.events import Pin
+from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.placement.scaling import Needed, ToAdd
 
 Send = tuple[str, int, str, bytes]
 """A message that the Ingress sends for the Policy: the executor's IP address and thread, kind, and bytes."""

@@ -26,17 +26,17 @@ from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import PinResult
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
-from ray_sched.core.dag_plans import Limits
-from ray_sched.core.history import REQUEST, Ring
-from ray_sched.core.pins import Pin, pin_requests
-from ray_sched.core.registry import (
+from ray_sched.core.catalog.dag_plans import Limits
+from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     GENERATED_MARK,
     LASTING_PROGRAM,
     Registry,
     check_new_name,
 )
-from ray_sched.core.updates import Publisher, Update
+from ray_sched.core.catalog.updates import Publisher, Update
+from ray_sched.core.pins.events import Pin, pin_requests
+from ray_sched.core.stats.history import REQUEST, Ring
 from ray_sched.errors import (
     BadMessageError,
     NoResourcesError,

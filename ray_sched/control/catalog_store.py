@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future
 from typing import Final
 
-from ray_sched.client.signatures import SIGNATURES
+from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
-from ray_sched.core.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
+from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient

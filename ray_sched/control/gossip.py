@@ -20,7 +20,7 @@ from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.actor_process import prepare_process
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
-from ray_sched.core.peers import dags_in, locations_in, status_message
+from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
 from ray_sched.errors import RaySchedError
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import internal_pb2, ports, shared_pb2

@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ray_sched.cluster.runtime_folder import runtime_file
 from ray_sched.config import Config
+from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire.curve import Keys

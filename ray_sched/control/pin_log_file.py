@@ -9,8 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from ray_sched.core.executor import Address
-from ray_sched.record_file import PendingRecords
+from ray_sched.core.placement.executor import Address
+from ray_sched.journal.record_file import PendingRecords
 
 
 class _SentPin(NamedTuple):

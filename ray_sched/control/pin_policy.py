@@ -43,25 +43,17 @@ from ray_sched.cluster.messages import (
 )
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.reservations import Reservations
-from ray_sched.cluster.runtime_folder import runtime_file
 from ray_sched.config import Config
 from ray_sched.control.pin_log_file import PinLog
-from ray_sched.core.cached_keys import CACHED_KEYS
-from ray_sched.core.executor import Address
-from ray_sched.core.executor_table import DEPARTED_KEPT, ExecutorTable
-from ray_sched.core.history import serving
-from ray_sched.core.pinning import Pinning
-from ray_sched.core.pins import (
-    Effect,
-    Forget,
-    Pin,
-    PinRequest,
-    PinsDone,
-    SendPin,
-    SendUnpin,
-)
-from ray_sched.core.scaling import Needed
+from ray_sched.core.pins.events import Effect, Forget, Pin, PinRequest, PinsDone, SendPin, SendUnpin
+from ray_sched.core.pins.pinning import Pinning
+from ray_sched.core.placement.cached_keys import CACHED_KEYS
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import DEPARTED_KEPT, ExecutorTable
+from ray_sched.core.placement.scaling import Needed
+from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
+from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Sample

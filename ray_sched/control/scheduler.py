@@ -15,11 +15,10 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched import values
 from ray_sched.client.client import Client
-from ray_sched.client.connection import Connection
-from ray_sched.client.future import Future, payload_of
-from ray_sched.client.request_builders import DagFunction, check_name
+from ray_sched.client.future import Future
+from ray_sched.client.request_builders import DagFunction
+from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
@@ -27,18 +26,20 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
 from ray_sched.control.catalog import Catalog
-from ray_sched.core.destination import RESULTS
-from ray_sched.core.executor import Address
-from ray_sched.core.history import serving
-from ray_sched.core.lost_calls import SuspectCall
-from ray_sched.core.updates import Update
+from ray_sched.core.calls.destination import RESULTS
+from ray_sched.core.calls.lost_calls import SuspectCall
+from ray_sched.core.catalog.updates import Update
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, KeyMissingError, NoResourcesError, RaySchedError, failed
 from ray_sched.ingress.lost_call_errors import settle, unfinished
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.objects import payload_of
 from ray_sched.observe.metrics import Sample
+from ray_sched.serialization import values
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import OK, Reply, parse, parse_text, refusal
+from ray_sched.wire.codec import OK, Reply, check_name, parse, parse_text, refusal
 from ray_sched.wire.curve import Keys
 
 log = logging.getLogger(__name__)

@@ -1,5 +1,5 @@
 """The StatsReporter actor, which sends statistics of calls to the management node, or logs them
-without one. Its process also has the relay (`ingress/relay.py`)."""
+without one. Its process also has the relay (`relay/server.py`)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from ray_sched.cluster.actor_process import prepare_process
 from ray_sched.config import Config
-from ray_sched.core.arrivals import ArrivalBatch, PeriodStatistics
+from ray_sched.core.stats.arrivals import ArrivalBatch, PeriodStatistics
 from ray_sched.errors import BadMessageError
-from ray_sched.ingress.relay import Relay
+from ray_sched.relay.server import Relay
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.sockets import Channels, new_context
 

@@ -10,18 +10,18 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched.client import process_objects
 from ray_sched.cluster import local_mode
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo
 from ray_sched.cluster.names import executor_role
-from ray_sched.cluster.runtime_folder import runtime_folder
+from ray_sched.code import process_objects
 from ray_sched.config import Config
+from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
-from ray_sched.core.lost_calls import OpenCalls
-from ray_sched.executor import child_processes, memory_guard
 from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.executor.process import child_processes, memory_guard
+from ray_sched.journal.runtime_folder import runtime_folder
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 

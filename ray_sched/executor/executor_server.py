@@ -20,15 +20,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ray_sched.config import Config
+from ray_sched.core.calls.lost_calls import OpenCalls
+from ray_sched.core.calls.programs import program_of
 from ray_sched.core.executing.events import DepartArrived
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
-from ray_sched.core.lost_calls import OpenCalls
-from ray_sched.core.programs import program_of
-from ray_sched.executor.call_history import History
-from ray_sched.executor.io_thread import IoThread
+from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import Parts
-from ray_sched.executor.run_thread import RunThread
-from ray_sched.executor.running import RunningFunction
+from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.run_thread import RunThread
+from ray_sched.executor.run.running import RunningFunction
 from ray_sched.observe.logs import entry_logger
 from ray_sched.wire.kinds import CPU
 

@@ -11,11 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from ray_sched.client import nesting
-from ray_sched.client.future import payload_of
-from ray_sched.cluster.runtime_folder import runtime_file, runtime_folder
 from ray_sched.config import Config
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.programs import CancelledCalls
+from ray_sched.core.calls.unreceived_calls import can_be_returned, unreceived
 from ray_sched.core.executing.events import (
     CallArrived,
     Event,
@@ -27,28 +26,30 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_log import NOT_STARTED
 from ray_sched.core.executing.run_queue import ExecutorQueue, Key
-from ray_sched.core.programs import CancelledCalls
-from ray_sched.core.unreceived_calls import can_be_returned, unreceived
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor import held_results, memory_guard, received_numbers
-from ray_sched.executor.answers import Answers
-from ray_sched.executor.async_calls import AsyncCalls
-from ray_sched.executor.call_history import History
-from ray_sched.executor.generators import Generators
-from ray_sched.executor.loaded_functions import PREFIX, Functions
-from ray_sched.executor.missing_keys import MissingKeys
-from ray_sched.executor.outbox import Outbox
-from ray_sched.executor.prints import Prints
-from ray_sched.executor.program_modules import Programs
-from ray_sched.executor.receiver import Receiver
-from ray_sched.executor.reports import Reports
-from ray_sched.executor.runner import Runner
-from ray_sched.executor.user_library import OriginalLibrary, UserLibrary
-from ray_sched.executor.value_cache import ValueCache
+from ray_sched.executor.code.loaded_functions import PREFIX, Functions
+from ray_sched.executor.code.program_modules import Programs
+from ray_sched.executor.io import held_results, received_numbers
+from ray_sched.executor.io.answers import Answers
+from ray_sched.executor.io.outbox import Outbox
+from ray_sched.executor.io.prints import Prints
+from ray_sched.executor.io.receiver import Receiver
+from ray_sched.executor.io.reports import Reports
+from ray_sched.executor.process import memory_guard
+from ray_sched.executor.run.async_calls import AsyncCalls
+from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.generators import Generators
+from ray_sched.executor.run.missing_keys import MissingKeys
+from ray_sched.executor.run.runner import Runner
+from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
+from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.journal.record_file import PendingRecords
+from ray_sched.journal.runtime_folder import runtime_file, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
-from ray_sched.record_file import PendingRecords
-from ray_sched.values import failure
+from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime import nesting
+from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys

@@ -21,8 +21,8 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import Send, Supply
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.updates import Update
+from ray_sched.core.catalog.updates import Update
+from ray_sched.core.placement.executor import Address, Status
 from ray_sched.errors import TimedOutError
 from ray_sched.ingress.call_reports import RecentCall
 from ray_sched.ingress.loop import IngressLoop

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 from typing import Any, Final
 
-from ray_sched.core.destination import Destination
-from ray_sched.core.executor import Address
-from ray_sched.core.lost_calls import SentCall
-from ray_sched.record_file import RecordFile, read, restored
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import SentCall
+from ray_sched.core.placement.executor import Address
+from ray_sched.journal.record_file import RecordFile, read, restored
 
 MARK_BYTES: Final = 1 << 14
 

@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
-from ray_sched.core.call_states import CallState
-from ray_sched.core.dispatch import Dispatcher
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.history import Ring
+from ray_sched.core.calls.call_states import CallState
+from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.stats.history import Ring
 from ray_sched.wire import kinds
 
 MAX_QUEUED_SHOWN: Final = 100

@@ -12,10 +12,10 @@ import hashlib
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from ray_sched.core.destination import ONCE
-from ray_sched.core.dispatch import Dispatcher
-from ray_sched.core.programs import first_id, is_program, program_of
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.calls.programs import first_id, is_program, program_of
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from ray_sched.core.call_messages import CALL, SCHEDULE, TRIGGER
-from ray_sched.core.executor import Address, Executor
+from ray_sched.core.calls.call_messages import CALL, SCHEDULE, TRIGGER
+from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.codec import in_batches

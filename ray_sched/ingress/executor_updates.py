@@ -22,21 +22,21 @@ from ray_sched.cluster.messages import (
     StatusReceived,
 )
 from ray_sched.config import Config
-from ray_sched.core.call_counts import CallCounts
-from ray_sched.core.call_messages import CALL, SCHEDULE
-from ray_sched.core.destination import Destination, Plain
-from ray_sched.core.dispatch import Dispatcher
+from ray_sched.core.calls.call_messages import CALL, SCHEDULE
+from ray_sched.core.calls.destination import Destination, Plain
+from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.calls.lost_calls import LostCallDetector
+from ray_sched.core.calls.unreceived_calls import can_be_returned, unreceived
 from ray_sched.core.executing.run_log import NOT_STARTED
-from ray_sched.core.executor import MAX_FUNCTIONS, Address, Executor, Status
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.lost_calls import LostCallDetector
-from ray_sched.core.pins import parse_answer_name
-from ray_sched.core.unreceived_calls import can_be_returned, unreceived
+from ray_sched.core.pins.events import parse_answer_name
+from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.stats.call_counts import CallCounts
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, Outcome
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.request_ports import Counts
-from ray_sched.values import failure
+from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse

@@ -15,7 +15,7 @@ from typing import Final
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.call_trace import RequestIds
 from ray_sched.cluster.messages import Event
-from ray_sched.core.history import Ring, serving
+from ray_sched.core.stats.history import Ring, serving
 from ray_sched.errors import NoResourcesError
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import Drop, Peer

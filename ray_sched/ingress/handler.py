@@ -20,22 +20,22 @@ from typing import Any, Final, NamedTuple, Protocol
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
 from ray_sched.config import Config
-from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.call_messages import CALL
-from ray_sched.core.dag_plans import Plan, plan_of
-from ray_sched.core.destination import Destination, Plain, of_one_shot, without_continuation
-from ray_sched.core.dispatch import ALIKE, Dispatched, Dispatcher, Followers
+from ray_sched.core.calls.call_messages import CALL
+from ray_sched.core.calls.destination import Destination, Plain, of_one_shot, without_continuation
+from ray_sched.core.calls.dispatch import ALIKE, Dispatched, Dispatcher, Followers
+from ray_sched.core.calls.lost_calls import Check, LostCallDetector
+from ray_sched.core.calls.programs import Program, Programs, detached, is_program, program_of
+from ray_sched.core.calls.waiting_calls import WaitingCall
+from ray_sched.core.catalog.dag_plans import Plan, plan_of
+from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.core.executor import Address, Executor
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.history import Ring
-from ray_sched.core.lost_calls import Check, LostCallDetector
-from ray_sched.core.original_executors import SharedArgumentError
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.original_executors import SharedArgumentError
+from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
-from ray_sched.core.programs import Program, Programs, detached, is_program, program_of
-from ray_sched.core.scaling import Needed, needed_by_calls
-from ray_sched.core.updates import Subscriber, Update, UpdateOutcome
-from ray_sched.core.waiting_calls import WaitingCall
+from ray_sched.core.stats.arrivals import Arrivals
+from ray_sched.core.stats.history import Ring
 from ray_sched.errors import (
     BadMessageError,
     CallCancelledError,
@@ -52,9 +52,9 @@ from ray_sched.ingress.executor_sender import HOLD_S, ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
+from ray_sched.journal.record_file import PendingRecords, restored
 from ray_sched.observe.logs import entry_logger, fields
-from ray_sched.record_file import PendingRecords, restored
-from ray_sched.values import failure
+from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import will_be_at

@@ -21,27 +21,28 @@ from typing import Any, Final
 
 import zmq
 
+from ray_sched.blobs.shared_memory import NearMark
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.messages import Known
 from ray_sched.cluster.metrics_publisher import metrics_enabled
-from ray_sched.cluster.runtime_folder import runtime_file
 from ray_sched.config import Config
-from ray_sched.core.destination import SHARED_VALUES
-from ray_sched.core.lost_calls import Check, SuspectCall
-from ray_sched.core.programs import Program
-from ray_sched.core.updates import Update
-from ray_sched.core.waiting_calls import WaitingCall
+from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.lost_calls import Check, SuspectCall
+from ray_sched.core.calls.programs import Program
+from ray_sched.core.calls.waiting_calls import WaitingCall
+from ray_sched.core.catalog.updates import Update
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.call_log import CallLog
-from ray_sched.ingress.connections import KEEP_ALIVE_PROBES, Connections
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.lost_call_errors import LostCallChecks
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
+    KEEP_ALIVE_PROBES,
     AnyReply,
+    Connections,
     Counts,
     Handlers,
     Limit,
@@ -50,10 +51,10 @@ from ray_sched.ingress.request_ports import (
     reply_to,
     request_handler,
 )
+from ray_sched.journal.record_file import PendingRecords
+from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
-from ray_sched.record_file import PendingRecords
-from ray_sched.shared_memory import NearMark
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys

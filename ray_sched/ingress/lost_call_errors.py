@@ -1,7 +1,7 @@
 """Gives the callers of lost calls an error value, so that no accepted call ends in silence.
 
-`core/lost_calls.py` has the rule when a call counts as lost. The Ingress logs the calls that it sends, and
-hands those that may be lost to the Scheduler. The Scheduler asks the executors, and writes the errors
+`core/calls/lost_calls.py` has the rule when a call counts as lost. The Ingress logs the calls that it sends,
+and hands those that may be lost to the Scheduler. The Scheduler asks the executors, and writes the errors
 (`settle`).
 """
 
@@ -16,16 +16,10 @@ from typing import Any, Final
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.config import Config
-from ray_sched.core.destination import ONCE
-from ray_sched.core.executor import Address
-from ray_sched.core.lost_calls import (
-    Check,
-    OpenCallReports,
-    OpenCalls,
-    SuspectCall,
-    judge,
-)
-from ray_sched.core.programs import first_id
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.lost_calls import Check, OpenCallReports, OpenCalls, SuspectCall, judge
+from ray_sched.core.calls.programs import first_id
+from ray_sched.core.placement.executor import Address
 from ray_sched.errors import LatticeMismatchError, NotRunningError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import fallback_errors

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 import zmq
@@ -18,7 +18,15 @@ from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
 from ray_sched.wire.readiness import Socket, has_message
-from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, receive_request, send_part
+from ray_sched.wire.sockets import (
+    DONTWAIT,
+    DONTWAIT_SNDMORE,
+    MONITOR_EVENT,
+    receive,
+    receive_part,
+    receive_request,
+    send_part,
+)
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +47,10 @@ Peer = tuple[Socket, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
 AnyReply = Reply | bytes
 """Bytes if there is no reason: making a named tuple takes longer, and each request needs a reply."""
+
+KEEP_ALIVE_PROBES: Final = 127
+"""The most that Linux allows. With them, TCP closes the connection of a sleeping computer only after
+`programs.TCP_TIMEOUT_S`, so that its program does not count as dead."""
 
 
 class Counts(Counter[str]):
@@ -204,3 +216,28 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> bool:
 def count_refusal(counts: Counter[str], reply: Reply) -> None:
     counts["refused"] += 1
     counts[f"{REFUSED}{error_name(reply)}"] += 1
+
+
+class Connections:
+    """Connections are numbers that are used again: read `closed` before a new one is remembered."""
+
+    def __init__(self, server: Socket) -> None:
+        self.events: Socket = server.get_monitor_socket(int(zmq.EVENT_DISCONNECTED))
+        """Readable when a connection was closed."""
+        self.latest = -1
+        """The connection of the latest request."""
+
+    def receive_request(self, server: Socket) -> list[bytes]:
+        """As `sockets.receive_request`."""
+        sender = receive_part(server, DONTWAIT, False)
+        self.latest = int(sender.get(zmq.SRCFD))
+        return receive(server, sender.bytes)
+
+    def closed(self) -> Iterator[int]:
+        """Yield the connections that were closed since the last call."""
+        while True:
+            try:
+                event, *_ = receive(self.events)
+            except zmq.Again:
+                return
+            yield MONITOR_EVENT.unpack(event)[1]

@@ -13,7 +13,7 @@ import random
 import zlib
 from typing import Final
 
-from ray_sched.shared_memory import address_path
+from ray_sched.blobs.shared_memory import address_path
 
 COUNTERS: Final = 1 << 14
 BYTES: Final = 8 * (COUNTERS + 1)

@@ -58,7 +58,8 @@ MAX_OPERATIONS: Final = 100_000
 
 
 class Relay(Protocol):
-    """Exchanges messages with the store for a client that accepts no connections: `client/connection.py`."""
+    """Exchanges messages with the store for a client that accepts no connections:
+    `client/transport/connection.py`."""
 
     def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]: ...
     def send_to_store(self, address: str, message: bytes) -> bool: ...

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
 from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal
-from ray_sched.values import failure
+from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 
 LOWEST: Final = 1

@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
-from ray_sched.core.destination import RESULTS, SHARED_VALUES
-from ray_sched.core.registry import FUNCTIONS
+from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile

@@ -12,10 +12,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice, merge_contents
 from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
 from ray_sched.kvs.vector_clock import VectorClock
-from ray_sched.shared_files import LARGE_BYTES
 
 VALUE_OVERHEAD_BYTES: Final = 100
 """What each value of a set or a version takes in memory beside its bytes."""

@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from ray_sched.config import Config
-from ray_sched.core.history import REQUEST, Entry
+from ray_sched.core.stats.history import REQUEST, Entry
 
 BURST: Final = 5
 PERIOD_S: Final = 5.0

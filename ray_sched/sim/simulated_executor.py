@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Protocol
 
-from ray_sched.core.call_messages import CALL, TRIGGER
+from ray_sched.core.calls.call_messages import CALL, TRIGGER
 from ray_sched.core.executing.events import (
     CallArrived,
     CallRequest,
@@ -23,8 +23,8 @@ from ray_sched.core.executing.events import (
 )
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.run_queue import ExecutorQueue
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.references import references_of
+from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.placement.references import references_of
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2

@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ray_sched.config import Config
-from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dag_plans import Plan, plan_of
-from ray_sched.core.dispatch import Dispatched, Dispatcher
-from ray_sched.core.executor import Status
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.peers import dags_in, locations_in, status_message
+from ray_sched.core.calls.dispatch import Dispatched, Dispatcher
+from ray_sched.core.catalog.dag_plans import Plan, plan_of
+from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
+from ray_sched.core.placement.executor import Status
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.scaling import needed_by_calls
 from ray_sched.core.policies import load_policy
-from ray_sched.core.scaling import needed_by_calls
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.errors import RaySchedError, RefusedError
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb

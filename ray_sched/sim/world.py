@@ -8,9 +8,10 @@ from collections.abc import Callable
 from functools import partial
 
 from ray_sched.config import Config
-from ray_sched.core.dispatch import Dispatched
-from ray_sched.core.executor import Address, Status
+from ray_sched.core.calls.dispatch import Dispatched
+from ray_sched.core.placement.executor import Address, Status
 from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.values import to_value
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.elastic import PERIOD_S, ElasticNodes
 from ray_sched.sim.outcome import Outcome
@@ -18,7 +19,6 @@ from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.simulated_executor import Cache, SimulatedExecutor
 from ray_sched.sim.simulated_group import Call, SimulatedGroup
 from ray_sched.sim.traffic import Arrival, arrivals
-from ray_sched.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -16,11 +17,11 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from ray_sched.client import spans
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
-from ray_sched.web import prometheus_text
+from ray_sched.observe.metrics import GAUGE, METRICS, Sample
+from ray_sched.runtime import spans
 from ray_sched.web.access import HEADERS, Access
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import Call, HttpCalls, dag_call, function_call
@@ -39,6 +40,8 @@ _LAST: Final = "last"
 """The id of a call's last event."""
 
 T = TypeVar("T")
+
+PROMETHEUS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
@@ -170,9 +173,7 @@ class _Pages:
     async def metrics(self, request: Request) -> Response:
         found = await self._ask(self._view.samples)
         samples = [sample for own in found.values() for sample in own]
-        return Response(
-            prometheus_text.as_text(self._view.name, samples), media_type=prometheus_text.MEDIA_TYPE
-        )
+        return Response(prometheus_text(self._view.name, samples), media_type=PROMETHEUS_TYPE)
 
     async def openapi(self, request: Request) -> Response:
         return JSONResponse(await self._ask(self._described))
@@ -296,3 +297,26 @@ def _event(content: Any) -> str:
 def _event_stream(events: AsyncIterator[str]) -> Response:
     # nginx would keep the events back.
     return StreamingResponse(events, media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+
+
+def prometheus_text(group: str, samples: Iterable[Sample]) -> str:
+    """Return the samples as text. Those of several actors that have the same labels are added up."""
+    found: dict[str, dict[tuple[str, ...], float]] = defaultdict(lambda: defaultdict(float))
+    for sample in samples:
+        found[sample.name][sample.labels] += sample.value
+    lines = []
+    for metric in METRICS:
+        if metric.name not in found:
+            continue
+        name = metric.prometheus_name
+        lines.append(f"# HELP {name} {metric.help}")
+        lines.append(f"# TYPE {name} {'gauge' if metric.kind == GAUGE else 'counter'}")
+        for labels, value in found[metric.name].items():
+            pairs = [("group", group), *zip(metric.labels, labels, strict=True)]
+            named = ",".join(f'{label}="{_escaped(text)}"' for label, text in pairs)
+            lines.append(f"{name}{{{named}}} {value:g}" if value < 1e6 else f"{name}{{{named}}} {value:.0f}")
+    return "\n".join([*lines, ""])
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -15,21 +15,22 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final, TypeVar
 
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
-from ray_sched.client.calls import Calls
-from ray_sched.client.connection import Connection
-from ray_sched.client.future import Future, payload_of
-from ray_sched.client.replies import response_in
+from ray_sched.client.calls.sending import Calls
+from ray_sched.client.future import Future
 from ray_sched.client.streams import Items
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
 from ray_sched.config import Config
-from ray_sched.core.destination import ONCE
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.core.registry import arguments_of
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.values import error_in
-from ray_sched.web.item_responses import ItemResponse
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import error_in
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -53,6 +54,9 @@ _CONTENT_TYPES: Final = {
 
 T = TypeVar("T")
 Call = cb.FunctionCall | cb.DagCall
+
+LINES: Final = "application/x-ndjson"
+EVENTS: Final = "text/event-stream"
 
 
 def function_call(name: str, body: bytes, content_type: str) -> cb.FunctionCall:
@@ -310,3 +314,36 @@ def _refusal(future: Future[Any]) -> ProblemError | None:
         future, 0
     )  # the future's own method would unpickle the result
     return problem_of(error) if isinstance(error, RaySchedError) else None
+
+
+class ItemResponse(StreamingResponse):
+    """`items` yields JSON, and may raise ProblemError. `stop` is called at the end, also if the client
+    leaves."""
+
+    def __init__(self, items: AsyncIterator[bytes], stop: Callable[[], None], accept: str) -> None:
+        content, media_type = (_lines(items), LINES) if LINES in accept.lower() else (_events(items), EVENTS)
+        # nginx would keep the items back.
+        super().__init__(content, media_type=media_type, headers={"X-Accel-Buffering": "no"})
+        self._stop = stop
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await super().__call__(scope, receive, send)
+        finally:
+            self._stop()
+
+
+async def _events(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    try:
+        async for item in items:
+            yield b"data: %s\n\n" % item
+    except ProblemError as problem:
+        yield b"event: error\ndata: %s\n\n" % json.dumps(problem.content).encode()
+
+
+async def _lines(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    try:
+        async for item in items:
+            yield item + b"\n"
+    except ProblemError as problem:
+        yield json.dumps({"ray_sched_error": problem.content}).encode() + b"\n"

@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from ray_sched.client.remote_errors import title
 from ray_sched.cluster import names
+from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.core.executing.run_log import RETURNED, FinishedRun
-from ray_sched.core.registry import GENERATED_MARK, arguments_of
 from ray_sched.observe.metrics import REFUSED
+from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.statistics import WINDOW_S, Window
 

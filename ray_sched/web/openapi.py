@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from ray_sched.client.future import payload_of
-from ray_sched.client.signatures import SIGNATURES
-from ray_sched.core.registry import GENERATED_MARK, arguments_of
+from ray_sched.code.signatures import SIGNATURES
+from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.objects import payload_of
 
 log = logging.getLogger(__name__)
 
 Signature = dict[str, Any]
-"""See `ray_sched.client.signatures`."""
+"""See `ray_sched.code.signatures`."""
 
 _AGE_S: Final = 5.0
 """Time after which signatures are read again."""

@@ -7,10 +7,10 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ray_sched.client.remote_errors import title
 from ray_sched.cluster import names
 from ray_sched.core.executing.run_log import ALL, CANCELLED, MAX_RETURNED, RETURNED, FinishedRun
 from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.live import last_functions
 

@@ -9,7 +9,7 @@ second part to the reply.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -20,7 +20,7 @@ WANTS_REASON: Final = b"ray_sched:reason"
 
 PROGRAM: Final = b"ray_sched:program "
 """A connect request that begins with this reports a program. Then come its id, the address for its results,
-and its name, with spaces between them. See `core/programs.py`."""
+and its name, with spaces between them. See `core/calls/programs.py`."""
 GOODBYE: Final = b"ray_sched:goodbye "
 """The same for a program that ends, with its id alone."""
 
@@ -191,3 +191,14 @@ def legacy_error(text: str, response: bytes) -> errors.RefusedError | None:
         return None
     kind = ERRORS.get(refused.error, errors.RefusedError)
     return kind(text.removeprefix("ERROR").removeprefix(":").strip())
+
+
+def check_name(what: str, name: Any, kind: type[errors.RaySchedError] = errors.BadMessageError) -> str:
+    """Return the name if it is valid: a string that is not empty. `what` says in errors whose name it is."""
+    if not isinstance(name, str) or not name:
+        raise kind(f"{what} needs a name that is a string and not empty, not {name!r}")
+    try:
+        name.encode()
+    except UnicodeEncodeError as error:
+        raise kind(f"{what} needs a name that can be written as UTF-8: {error}") from error
+    return name

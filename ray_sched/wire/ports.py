@@ -7,7 +7,7 @@ number of a thread always says where it listens.
 
 Where other programs have these ports, the whole group moves to `HIGH`. Then the text `HOST:PORT` names its
 host, with the port that takes the place of `CONNECT`. Clients find out which ports a host has
-(`client/port_probe.py`).
+(`client/transport/port_probe.py`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Messages that survive the connection that carries them.
 
-A client that accepts no connections has a single one, to the group's relay (`ingress/relay.py`). It may
+A client that accepts no connections has a single one, to the group's relay (`relay/server.py`). It may
 break, and ZeroMQ forgets what was on its way. So both sides number their messages, and keep each one until
 the other side has it. After a reconnect both say what they have received, and send the rest again:
 

@@ -20,7 +20,7 @@ from click.testing import CliRunner, Result
 import ray_sched
 from ray_sched.cli import starting
 from ray_sched.cli.main import main
-from ray_sched.cluster import ray_cluster
+from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, left_behind, run, runs

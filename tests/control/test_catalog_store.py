@@ -9,7 +9,7 @@ import pytest
 
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import DAG_INDEX, CatalogStore
-from ray_sched.core.registry import GENERATED_MARK
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice, SingleCausal

@@ -15,11 +15,11 @@ import pytest
 import zmq
 
 import ray_sched
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.shared_files import LARGE_BYTES
-from ray_sched.values import from_value
+from ray_sched.serialization.values import from_value
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.waiting import WAIT_S, eventually

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from ray_sched.core.updates import Update
+from ray_sched.core.catalog.updates import Update
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.dags import dag

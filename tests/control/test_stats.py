@@ -6,7 +6,7 @@ import pytest
 
 from ray_sched.config import Config
 from ray_sched.control.stats import StatsActor
-from ray_sched.core.arrivals import ArrivalBatch
+from ray_sched.core.stats.arrivals import ArrivalBatch
 from tests.waiting import eventually
 
 SHORT_PERIODS = {"constants.stats_period_s": 0.1, "constants.background_nice": 0}

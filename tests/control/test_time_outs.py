@@ -11,7 +11,7 @@ import pytest
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import DAG_INDEX, place_of
-from ray_sched.core.pins import PinRequest
+from ray_sched.core.pins.events import PinRequest
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.control import in_process

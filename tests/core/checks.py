@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ray_sched.core.cached_keys import CachedKeys
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.pin_states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
-from ray_sched.core.pinning import Pinning
+from ray_sched.core.pins.pinning import Pinning
+from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
+from ray_sched.core.placement.cached_keys import CachedKeys
+from ray_sched.core.placement.executor_table import ExecutorTable
 
 
 def check_table(table: ExecutorTable) -> None:

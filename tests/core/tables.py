@@ -6,12 +6,12 @@ import random
 from typing import Any
 
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.dag_plans import plan_of
-from ray_sched.core.dispatch import Dispatcher
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.executor_table import ExecutorTable
+from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.original import LIMITS
 

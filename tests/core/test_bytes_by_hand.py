@@ -7,8 +7,8 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.call_messages import SCHEDULE
-from ray_sched.core.dispatch import Dispatcher
+from ray_sched.core.calls.call_messages import SCHEDULE
+from ray_sched.core.calls.dispatch import Dispatcher
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint

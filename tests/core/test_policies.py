@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import pytest
 
 from ray_sched.config import PolicyConfig
-from ray_sched.core.executor import Address
+from ray_sched.core.placement.executor import Address
 from ray_sched.core.policies import Request, load_policy, policy_names
 from ray_sched.errors import ConfigError
 from tests.core.tables import status, table

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from ray_sched.values import as_error, error_in, error_value, to_value
+from ray_sched.serialization.values import as_error, error_in, error_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 LEGACY = ("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString())

@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
@@ -30,7 +31,6 @@ from ray_sched.core.executing.events import (
     TriggerArrived,
 )
 from ray_sched.core.executing.run_queue import ExecutorQueue
-from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 

@@ -16,8 +16,8 @@ import pytest
 import yaml
 from ray.autoscaler._private.util import prepare_config, validate_config
 
-from ray_sched import config_loading
-from ray_sched.cluster.bound_ports import group_ports
+from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.config import Config
 from ray_sched.wire.ports import CLASSIC, FIRST_PLACED
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched import own_modules
+from ray_sched.serialization import own_modules
 from tests.executor.bench import Bench
 
 _ips = itertools.cycle(f"127.0.3.{number}" for number in range(1, 100))

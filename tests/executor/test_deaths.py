@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.executor import memory_guard
-from ray_sched.values import to_value
+from ray_sched.executor.process import memory_guard
+from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.executor.bench import Bench, chain, failure, schedule_of

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.core.lost_calls import OpenCalls
+from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.errors import PortTakenError
-from ray_sched.executor import run_thread
 from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.executor.run import run_thread
 from ray_sched.kvs.lattices import LWW, MultiCausal, SetLattice, SingleCausal
 from ray_sched.reference import CloudburstReference
-from ray_sched.values import dumps, error_value, loads, to_value
+from ray_sched.serialization.values import dumps, error_value, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.client.state import set_lattice
 from ray_sched.kvs.lattices import LWW, OrderedSetLattice, SetLattice
+from ray_sched.kvs.objects import set_lattice
 from ray_sched.reference import CloudburstReference
-from ray_sched.values import dumps, loads
+from ray_sched.serialization.values import dumps, loads
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench, chain, failure, schedule_of
@@ -181,9 +181,9 @@ def test_classes_that_the_executor_imports_are_pickled_by_name(tmp_path: Path) -
     (tmp_path / "tables.py").write_text("class Table: pass")
     executor = """
 import pathlib, pickle, tables
-from ray_sched.client import sources
-from ray_sched.executor.program_modules import Programs
-from ray_sched.values import to_value
+from ray_sched.code import sources
+from ray_sched.executor.code.program_modules import Programs
+from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 programs = Programs(pathlib.Path("programs"), bytes)

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from ray_sched.client import spans
+from ray_sched.runtime import spans
 from tests.executor.bench import Bench, chain, failure
 
 

@@ -15,7 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from ray_sched.config import Config
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import Check, OpenCallReports, judge
+from ray_sched.core.calls.programs import Program
+from ray_sched.core.calls.waiting_calls import WaitingCall
+from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_queue import (
     CallArrived,
@@ -30,15 +34,11 @@ from ray_sched.core.executing.run_queue import (
     Tick,
     TriggerArrived,
 )
-from ray_sched.core.lost_calls import Check, OpenCallReports, judge
-from ray_sched.core.programs import Program
-from ray_sched.core.updates import Update
-from ray_sched.core.waiting_calls import WaitingCall
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.request_ports import Counts
-from ray_sched.record_file import PendingRecords
+from ray_sched.journal.record_file import PendingRecords
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2

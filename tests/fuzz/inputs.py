@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from hypothesis import strategies as st
 
 from ray_sched.reference import CloudburstReference
-from ray_sched.values import dumps, to_value
+from ray_sched.serialization.values import dumps, to_value
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports, shared_pb2

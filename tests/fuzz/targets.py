@@ -16,14 +16,14 @@ import pytest
 import zmq
 from ray.exceptions import ActorDiedError
 
-from ray_sched.client.connection import Connection
+from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster import local_mode, names
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.values import dumps
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.control.in_process import group

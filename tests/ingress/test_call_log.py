@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.core.destination import Destination
-from ray_sched.core.lost_calls import SentCall
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import SentCall
 from ray_sched.ingress.call_log import CallLog
 
 FILE_BYTES = 4096

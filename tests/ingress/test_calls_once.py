@@ -10,7 +10,7 @@ import pytest
 
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.calls_once import REMEMBERED_S, CallsOnce
-from ray_sched.values import to_value
+from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import WATCH
 from ray_sched.wire.codec import accepted

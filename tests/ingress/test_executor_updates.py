@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.cluster.messages import Event, StatusReceived
-from ray_sched.core.executor import MAX_FUNCTIONS, Address, Status
+from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.wire import internal_pb2
 from tests.faults.simulated import CONFIG, HEARTBEAT_S, Core, Ignore, World

@@ -12,8 +12,8 @@ import pytest
 
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.messages import Event, PinAnswered
-from ray_sched.core.executor import Address
-from ray_sched.core.history import Ring
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.stats.history import Ring
 from ray_sched.errors import NoResourcesError, NotRunningError
 from ray_sched.ingress.forwarding import (
     FLUSH_S,

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.call_states import CallState
-from ray_sched.core.updates import Update
+from ray_sched.core.calls.call_states import CallState
+from ray_sched.core.catalog.updates import Update
 from ray_sched.ingress.handler import MAX_SENT_AT_ONCE
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2

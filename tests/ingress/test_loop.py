@@ -16,8 +16,8 @@ import pytest
 import zmq
 
 from ray_sched.config import Config
-from ray_sched.core.executor import Status
-from ray_sched.core.updates import Update
+from ray_sched.core.catalog.updates import Update
+from ray_sched.core.placement.executor import Status
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.loop import IngressLoop

@@ -13,16 +13,16 @@ import pytest
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.config import Config
-from ray_sched.core.destination import Destination
-from ray_sched.core.executor import Address
-from ray_sched.core.lost_calls import Check, OpenCalls, SuspectCall
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import Check, OpenCalls, SuspectCall
+from ray_sched.core.placement.executor import Address
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.ingress.lost_call_errors import BATCH, LostCallChecks, settle
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, SetLattice
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.values import dumps, loads
+from ray_sched.serialization.values import dumps, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.waiting import WAIT_S
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.errors import ConfigError, KvsError, LatticeMismatchError, TimedOutError
 from ray_sched.kvs import client as client_module
 from ray_sched.kvs.client import KvsClient
@@ -23,7 +24,6 @@ from ray_sched.kvs.lattices import (
 )
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.shared_files import LARGE_BYTES
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Mailbox
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
 from ray_sched.kvs.fallback_error import fallback_errors, is_fallback_error
 from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal
 

@@ -21,7 +21,7 @@ from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, OrderedSetLattice, Priority
 from ray_sched.kvs.store import Store
-from ray_sched.values import loads
+from ray_sched.serialization.values import loads
 
 from .conftest import serve
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.destination import RESULTS, SHARED_VALUES
-from ray_sched.core.registry import FUNCTIONS
+from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
 from ray_sched.kvs.store import Store, StoreFullError

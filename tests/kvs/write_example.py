@@ -14,7 +14,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, OrderedSetLattice, Priority
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.values import dumps
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 
 IP = "127.0.2.150"

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.cluster import processes, ray_cluster
+from ray_sched.cluster.launch import processes, ray_cluster
 
 QUICK = {
     "RAY_health_check_period_ms": "500",

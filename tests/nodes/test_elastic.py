@@ -11,9 +11,9 @@ import pytest
 import ray
 
 import ray_sched
-from ray_sched import config_loading
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.launch import config_loading
 from ray_sched.config import PAGE_PORT, Config
 from tests.nodes.clusters import AutoscaledNodes
 from tests.nodes.state import executors, supply

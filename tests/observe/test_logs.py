@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.history import Ring
+from ray_sched.core.stats.history import Ring
 from ray_sched.observe import logs
 
 pytestmark = pytest.mark.usefixtures("logging_kept")

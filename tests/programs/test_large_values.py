@@ -13,7 +13,7 @@ PROGRAM = """
 import sys, time
 import numpy as np
 import ray_sched
-from ray_sched import file_transfers
+from ray_sched.blobs import file_transfers
 
 sent, send = [], file_transfers._send
 file_transfers._send = lambda *args: sent.append(args) or send(*args)
@@ -36,7 +36,7 @@ SERIES = """
 import glob, sys
 import numpy as np
 import ray_sched
-from ray_sched import file_transfers
+from ray_sched.blobs import file_transfers
 
 sent, send = [], file_transfers._send
 file_transfers._send = lambda *args: sent.append(args) or send(*args)

@@ -248,7 +248,7 @@ def test_references_beside_a_package_named_cloudburst(
         "main.py": CONNECT + """
 import pickle
 from ray_sched import CloudburstReference
-from ray_sched.values import to_value
+from ray_sched.serialization.values import to_value
 
 client.put("beside cloudburst", -41)
 reference = CloudburstReference("beside cloudburst")

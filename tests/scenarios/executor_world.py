@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.core.dag_plans import plan_of
+from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.executing.run_queue import (
     AnswerPin,
     CallArrived,

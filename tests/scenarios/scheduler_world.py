@@ -7,16 +7,24 @@ from collections.abc import Callable, Iterable
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
-from ray_sched.core.arrivals import Arrivals
-from ray_sched.core.call_messages import CALL, SCHEDULE
-from ray_sched.core.dag_plans import Plan, plan_of
-from ray_sched.core.destination import Destination
-from ray_sched.core.dispatch import Dispatched, Dispatcher
-from ray_sched.core.executor import Address, Status
-from ray_sched.core.executor_table import ExecutorTable
-from ray_sched.core.pinning import Pinning
-from ray_sched.core.pins import Effect, PinRequest, PinsDone, SendPin, SendUnpin, answer_name, pin_requests
+from ray_sched.core.calls.call_messages import CALL, SCHEDULE
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.dispatch import Dispatched, Dispatcher
+from ray_sched.core.catalog.dag_plans import Plan, plan_of
+from ray_sched.core.pins.events import (
+    Effect,
+    PinRequest,
+    PinsDone,
+    SendPin,
+    SendUnpin,
+    answer_name,
+    pin_requests,
+)
+from ray_sched.core.pins.pinning import Pinning
+from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.checks import check_pins, check_table

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import ray_sched
-from ray_sched.client import batches
-from ray_sched.client.connection import Connection
+from ray_sched.client.calls import batches
+from ray_sched.client.transport.connection import Connection
 from ray_sched.wire import ports
 
 

@@ -18,9 +18,9 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli.main import main
 from ray_sched.client.client import Client
-from ray_sched.cluster import ray_cluster
 from ray_sched.cluster.group import Group
-from ray_sched.config_loading import fields
+from ray_sched.cluster.launch import ray_cluster
+from ray_sched.cluster.launch.config_loading import fields
 from tests.system.conftest import CONFIG
 
 ROOT = Path(__file__).parents[2]

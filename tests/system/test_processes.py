@@ -17,8 +17,8 @@ import ray
 import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
-from ray_sched.cluster.bound_ports import group_ports
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.launch.bound_ports import group_ports
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 

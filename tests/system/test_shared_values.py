@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import ray_sched
+from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.kvs.client import KvsClient
-from ray_sched.shared_memory import shared_folder
 from tests.system.conftest import HOST
 from tests.waiting import eventually
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.client.signatures import signature_of
+from ray_sched.code.signatures import signature_of
 from ray_sched.core.executing.run_log import ALL, CANCELLED, RETURNED, RunLog
 from ray_sched.ingress.call_reports import RecentCall
 from ray_sched.web.live import Live

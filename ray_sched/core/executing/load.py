@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from ray_sched.core.availability import LONG_US
+from ray_sched.core.placement.availability import LONG_US
 from ray_sched.wire import internal_pb2 as internal
 
 INGRESSES: Final = 16

@@ -22,8 +22,9 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from ray_sched.core.dag_plans import BEGIN
-from ray_sched.core.destination import Destination
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.lost_calls import OpenCalls
+from ray_sched.core.catalog.dag_plans import BEGIN
 from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
@@ -50,7 +51,6 @@ from ray_sched.core.executing.events import (
     UnpinArrived,
     Work,
 )
-from ray_sched.core.lost_calls import OpenCalls
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 

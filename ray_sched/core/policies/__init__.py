@@ -11,9 +11,9 @@ from importlib.metadata import entry_points
 from typing import NamedTuple, Protocol
 
 from ray_sched.config import PolicyConfig
-from ray_sched.core.executor import Executor
-from ray_sched.core.executor_pool import ExecutorPool
-from ray_sched.core.executor_table import ExecutorTable
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_pool import ExecutorPool
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import ConfigError
 
 ENTRY_POINTS = "ray_sched.policies"

@@ -7,9 +7,9 @@ too.
 from __future__ import annotations
 
 from ray_sched.config import PolicyConfig
-from ray_sched.core.executor import Executor
-from ray_sched.core.executor_pool import ExecutorPool
-from ray_sched.core.executor_table import ExecutorTable
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_pool import ExecutorPool
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import Request, Rng, any_usable
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.cluster.supervisor import INTERRUPTED
+from ray_sched.cluster.launch.supervisor import INTERRUPTED
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
-from ray_sched.values import loads
+from ray_sched.serialization.values import loads
 from tests.deploy.played.compose import Compose
 from tests.deploy.played.containers import ROOT, Network, skip_unless_possible
 

@@ -1,0 +1,1 @@
+"""Large bytes outside of messages: in files of shared memory, and between machines."""

@@ -1,0 +1,486 @@
+"""Passes large objects between processes of one machine in files of shared memory.
+
+The writer sends the file's name to the reader. The reader maps the file copy-on-write: so an object uses the
+file's memory until it is changed. `file_transfers` copies files between machines.
+
+Writing to new memory takes several times as long as writing to used memory. So files that are no longer
+needed are kept for a while as spare files, and written again. A process also keeps the mappings of the large
+files that it writes, which saves half of that time. Readers lock their files, so that nobody writes to them.
+
+Process ids repeat, and containers may share this memory. So each process has a mark that no other process
+ever has. Its files begin with the mark, and it locks a file of that name while it lives.
+
+A file starts with the sizes of its parts. The first part is the object's pickle, the others are the buffers
+that pickle protocol 5 leaves out of it. Each part starts at a multiple of 64 bytes.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import itertools
+import mmap
+import os
+import pickle
+import struct
+import sys
+import threading
+import time
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared memory for these files
+    import fcntl
+
+from blake3 import blake3
+
+from ray_sched import pickling
+from ray_sched.blobs.shared_memory import shared_folder
+from ray_sched.serialization import unpickling
+
+LARGE_BYTES: Final = 1 << 16
+"""Smaller buffers stay in the pickle, and smaller objects in the message."""
+SAMPLE_BYTES: Final = 64
+ALIGNMENT: Final = 64
+SPARE: Final = ".spare"
+OFFER: Final = ".offer"
+SPARE_BYTES: Final = 1 << 29
+"""How large all spare files together may be."""
+SPARE_S: Final = 30.0
+"""How long spare files are kept."""
+MAX_MAPPED: Final = 200
+"""Files that a process reads at once without a copy, because each counts as an open file."""
+MAX_WRITABLE: Final = 16
+"""The same for files whose mapping is kept for writing."""
+WRITABLE_BYTES: Final = 1 << 22
+"""Smaller files are not mapped for writing."""
+AHEAD_BYTES: Final = 1 << 24
+FAULT_BYTES: Final = 1 << 16
+"""Linux maps so much of a file when a page is missing."""
+HEAD: Final = struct.Struct("=QQ")
+"""The writer's note (any number), and the number of parts. The sizes of the parts follow."""
+_numbers = itertools.count(1)
+_own_mark = ("", -1)
+"""This process's mark, and the file that it has locked. A fork has its parent's, until it needs its own."""
+_mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+_writable: OrderedDict[int, mmap.mmap] = OrderedDict()
+"""Mappings for writing, by inode."""
+sources: dict[str, weakref.ref[Any]] = {}
+"""For this process's files with an array: what owns the array's memory."""
+
+
+@lru_cache(maxsize=1)
+def folder() -> Path | None:
+    """Return the folder of these files, or None if there is no shared memory.
+
+    Removes the files of dead processes.
+    """
+    above = shared_folder()
+    if above is None:
+        return None
+    path = above / "values"
+    try:
+        path.mkdir(mode=0o700, exist_ok=True)
+    except OSError:
+        return None
+    files: dict[str, list[Path]] = {}
+    for file in path.iterdir():
+        files.setdefault("-".join(file.name.lstrip(".").split("-")[:2]), []).append(file)
+    for mark, of_process in files.items():
+        if not _is_alive(path, mark):
+            for file in of_process:
+                file.unlink(missing_ok=True)
+    return path
+
+
+def _is_alive(path: Path, mark: str) -> bool:
+    """Return whether the process with this mark lives. If not, remove the file that it had locked."""
+    try:
+        file = os.open(path / f".{mark}", os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:  # version 0.1 locks nothing
+        return Path("/proc", mark.partition("-")[0]).exists()
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.unlink(path / f".{mark}")  # while it is locked, because its process may just have created it
+    except BlockingIOError:
+        return True
+    except FileNotFoundError:
+        pass
+    finally:
+        os.close(file)
+    return False
+
+
+def _new_name() -> str:
+    """Return a name that no file ever had."""
+    global _own_mark
+    if not _own_mark[0].startswith(f"{os.getpid()}-"):
+        mark = f"{os.getpid()}-{os.urandom(8).hex()}"
+        _own_mark = mark, _lock(f"{folder()}/.{mark}")
+    return f"{_own_mark[0]}-{next(_numbers)}"
+
+
+def _lock(path: str) -> int:
+    """Create a file, and lock it as long as it is open. Returns -1 if memory is full."""
+    try:
+        while True:
+            file = os.open(path, os.O_CREAT | os.O_RDONLY | os.O_CLOEXEC, 0o600)
+            fcntl.flock(file, fcntl.LOCK_SH)
+            if os.fstat(file).st_nlink:
+                return file
+            os.close(file)  # `_is_alive` has removed it
+    except OSError:
+        return -1
+
+
+def write(obj: Any, *, by_name: bool = False) -> str:
+    """Write an object to a new file and return its name; "" if the object is small or memory is full.
+
+    For `by_name` see `pickling`. Raises what pickling the object raises.
+    """
+    path = folder()
+    if path is None:
+        return ""
+    name = _new_name()
+    return name if write_to(f"{path}/{name}", obj, may_reuse=True, by_name=by_name) else ""
+
+
+def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_name: bool = False) -> bool:
+    """Write an object to this file atomically. Returns False if the object is small or memory is full.
+
+    With `may_reuse`, the file may be a spare file. Then it has to be removed with `remove`.
+    """
+    buffers: list[memoryview] = []
+
+    def keep(buffer: pickle.PickleBuffer) -> bool:
+        """Return whether the buffer stays in the pickle."""
+        raw = buffer.raw()
+        if raw.nbytes < LARGE_BYTES:
+            return True
+        buffers.append(raw)
+        return False
+
+    body = pickling.dumps(obj, 5, keep, by_name=by_name)
+    if not buffers and len(body) < LARGE_BYTES:
+        return False
+    try:
+        with new_file(path, reuses=None if may_reuse else ()) as (file, _):
+            write_parts(file, [memoryview(body), *buffers], note)
+    except OSError:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def new_file(path: str = "", *, reuses: Iterable[str] | None = None) -> Iterator[tuple[int, str]]:
+    """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`.
+
+    It takes the place of the first file in `reuses` that nobody reads; by default of a spare file.
+    """
+    name = _new_name()
+    path = path or _path(name)
+    draft = f"{os.path.dirname(path)}/.{name}"
+    try:
+        file = _take_any([each.path for each in _spare_files()] if reuses is None else reuses, draft)
+        file = file or os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+        try:
+            yield file, name
+        finally:
+            os.close(file)
+        os.rename(draft, path)
+    except BaseException:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(draft)
+        raise
+
+
+def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
+    sizes = [part.nbytes for part in parts]
+    starts = _starts(sizes)
+    head = HEAD.pack(note, len(sizes)) + struct.pack(f"={len(sizes)}Q", *sizes)
+    memory = _writable_memory(file, starts[-1] + sizes[-1])
+    os.pwrite(file, head, 0)
+    for part, start in zip(parts, starts, strict=True):
+        if memory is None:
+            written = 0
+            while written < part.nbytes:
+                written += os.pwrite(file, part[written:], start + written)
+        elif part.nbytes < WRITABLE_BYTES:
+            memory[start : start + part.nbytes] = part
+        else:
+            _copy(part, memory, start)
+
+
+def _copy(part: memoryview, memory: mmap.mmap, at: int) -> None:
+    """Copy with two threads, because one does not use all of the memory's speed. NumPy lets other threads
+    run meanwhile."""
+    numpy = sys.modules["numpy"]
+    source = numpy.frombuffer(part, "u1")
+    target = numpy.frombuffer(memory, "u1", part.nbytes, at)
+    half = part.nbytes // 2
+    other = threading.Thread(target=numpy.copyto, args=(target[half:], source[half:]))
+    other.start()
+    numpy.copyto(target[:half], source[:half])
+    other.join()
+
+
+def _writable_memory(file: int, size: int) -> mmap.mmap | None:
+    """Return the mapping of a large spare file; None for files that are small, or that have to grow."""
+    status = os.fstat(file)
+    if "numpy" not in sys.modules or size < WRITABLE_BYTES or size > status.st_size:
+        return None
+    memory = _writable.pop(status.st_ino, None)
+    if memory is None or len(memory) < size:
+        memory = mmap.mmap(file, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+    _writable[status.st_ino] = memory
+    if len(_writable) > MAX_WRITABLE:
+        _writable.popitem(last=False)
+    return memory
+
+
+def _take_any(spares: Iterable[str], path: str) -> int:
+    """Move one of these files that nobody reads to this path, and open it; returns 0 if there is none."""
+    for spare in spares:
+        with contextlib.suppress(OSError):
+            return _take(spare, path)
+    return 0
+
+
+def _take(spare: str, path: str) -> int:
+    """Move this spare file, and open it. Raises OSError if somebody reads it, or has taken it."""
+    file = os.open(spare, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.rename(spare, path)
+        fcntl.flock(file, fcntl.LOCK_UN)  # a mapping would keep the lock
+    except OSError:
+        os.close(file)
+        raise
+    return file
+
+
+def _files() -> list[os.DirEntry[str]]:
+    path = folder()
+    try:
+        return [] if path is None else [*os.scandir(path)]
+    except FileNotFoundError:
+        return []
+
+
+def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
+    """Return the spare files, and those with these suffixes; those that this process has mapped come
+    first."""
+    found = [file for file in _files() if file.name.endswith((SPARE, *suffixes))]
+    return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
+
+
+def _free(spare: str) -> None:
+    """Remove a spare file, unless somebody reads it or has taken it."""
+    with contextlib.suppress(OSError):
+        path = f"{spare}-"
+        file = _take(spare, path)
+        os.ftruncate(file, 0)  # because its writer may still have the mapping
+        os.close(file)
+        os.unlink(path)
+
+
+class _Mapping(mmap.mmap):
+    path: str
+
+
+def only_part_of(buffer: memoryview) -> str:
+    """Return the path of the file that has this buffer as its only part; "" if there is none."""
+    owner: Any = buffer
+    while owner is not None and type(owner) is not _Mapping:
+        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)  # of an array
+    return owner.path if owner is not None and len(owner) == ALIGNMENT + buffer.nbytes else ""
+
+
+class Content:
+    """The content of a file. Raises FileNotFoundError, and ValueError if the file has another format."""
+
+    def __init__(self, path: str) -> None:
+        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            content = _mapped_file(file, path)
+        finally:
+            os.close(file)
+        self.note, count = HEAD.unpack_from(content)
+        sizes = struct.unpack_from(f"={count}Q", content, HEAD.size)
+        self.parts = [
+            content[start : start + size] for start, size in zip(_starts(sizes), sizes, strict=True)
+        ]
+
+    def load(self) -> Any:
+        """Return the object. Raises what unpickling raises."""
+        body, *buffers = self.parts
+        return unpickling.load(body, buffers)
+
+    def map_ahead(self) -> None:
+        """Let another thread touch the pages of large arrays. That saves their reader a sixth of its time."""
+        large = [part for part in self.parts[1:] if part.nbytes >= AHEAD_BYTES]
+        if large and (numpy := sys.modules.get("numpy")) is not None:
+            pages = [numpy.frombuffer(part, "u1")[::FAULT_BYTES] for part in large]
+            threading.Thread(target=lambda: [each.max() for each in pages], name="pages", daemon=True).start()
+
+
+def _mapped_file(file: int, path: str) -> memoryview:
+    fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
+    if os.stat(path).st_ino != os.fstat(file).st_ino:  # before the lock, it could become a spare file
+        raise FileNotFoundError(path)
+    if len(_mapped) >= MAX_MAPPED:
+        content = bytearray(os.fstat(file).st_size)
+        os.preadv(file, [content], 0)
+        return memoryview(content)
+    mapped = _Mapping(file, 0, access=mmap.ACCESS_COPY)
+    mapped.path = path
+    _mapped.add(mapped)
+    return memoryview(mapped)
+
+
+def content_of(name: str) -> Content:
+    """Raises FileNotFoundError, for example on another machine."""
+    return Content(_path(name))
+
+
+def read(name: str) -> Any:
+    """Return the object from a file. Raises as `content_of` does."""
+    return content_of(name).load()
+
+
+def offer(key: str, content: bytes) -> None:
+    """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
+    with (
+        contextlib.suppress(OSError),
+        new_file(_path(f"{_new_name()}-{key}{OFFER}"), reuses=()) as (file, _),
+    ):
+        write_parts(file, [memoryview(content)])
+
+
+def take_offer(key: str, path: str) -> bool:
+    """Move an offered file to this path. Returns False if there is none."""
+    for file in _files():
+        if file.name.endswith(f"-{key}{OFFER}"):
+            with contextlib.suppress(OSError):
+                os.rename(file.path, path)
+                return True
+    return False
+
+
+def is_own(name: str) -> bool:
+    return name.startswith(f"{_own_mark[0]}-")
+
+
+def hash_of(name: str) -> str:
+    """Return the hash of a file's object. Raises FileNotFoundError."""
+    return digest("".join(map(digest, content_of(name).parts)).encode())
+
+
+def sample_of(name: str) -> str:
+    """Return the hash of some bytes of a file's object. That is fast, and tells most objects apart. Raises
+    FileNotFoundError."""
+    parts = content_of(name).parts
+    return digest(b"".join(part[:: len(part) // SAMPLE_BYTES | 1].tobytes() for part in parts))
+
+
+def digest(content: bytes | memoryview) -> str:
+    """Return the hash of a large content. With SHA-256, that takes longer than to send it."""
+    # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
+    return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
+
+
+@contextlib.contextmanager
+def opened(name: str) -> Iterator[tuple[BinaryIO, int]]:
+    """Yield a file and the size of its content: it may have been a larger spare file."""
+    content = content_of(name)  # while this exists, nobody writes to the file
+    sizes = [len(part) for part in content.parts]
+    with open(_path(name), "rb") as file:
+        yield file, _starts(sizes)[-1] + sizes[-1]
+
+
+def claim(name: str) -> str:
+    """Make another process's file one of this process, and return its new name. Raises FileNotFoundError."""
+    own = _new_name()
+    os.rename(_path(name), _path(own))
+    return own
+
+
+class OwnFile:
+    """Removes a file when this object is garbage-collected."""
+
+    def __init__(self, name: str, written: Any = None) -> None:
+        """`written` is the object in the file."""
+        weakref.finalize(self, remove, name)
+        self.size = size(name)
+        if type(written).__module__ == "numpy":
+            with contextlib.suppress(TypeError, AttributeError):  # a view of bytes, or no array
+                sources[name] = weakref.ref(written if written.base is None else written.base)
+
+
+def size(name: str) -> int:
+    """Return the size of a file in bytes. Raises FileNotFoundError."""
+    return os.stat(_path(name)).st_size
+
+
+def remove(name: str) -> None:
+    """Remove a file; for a while it is a spare file. Objects that were read from it stay valid."""
+    sources.pop(name, None)
+    with contextlib.suppress(FileNotFoundError):
+        path = _path(name)
+        os.rename(path, f"{path}{SPARE}")
+
+
+def remove_spare() -> None:
+    """Remove old spare files, and those that are too many. Executors call this periodically."""
+    global _own_mark
+    path = folder()
+    if path is not None and not path.exists():  # systemd removes shared memory when its user logs out
+        folder.cache_clear()
+        (_, locked), _own_mark = _own_mark, ("", -1)
+        if locked >= 0:
+            os.close(locked)
+    for removed in _writable.keys() - {file.inode() for file in _files()}:
+        _writable.pop(removed, None)  # the mapping would keep its memory
+    now, kept = time.time(), 0
+    for spare in _spare_files(OFFER):
+        with contextlib.suppress(FileNotFoundError):
+            status = os.stat(spare.path)
+            kept += status.st_size
+            if now - status.st_mtime > SPARE_S or kept > SPARE_BYTES:
+                _free(spare.path)
+
+
+@atexit.register
+def _remove_own() -> None:
+    """Remove this process's files. This was registered first, so it runs after all `OwnFile`s."""
+    mark, _ = _own_mark
+    if not mark.startswith(f"{os.getpid()}-"):
+        return
+    for spare in _spare_files(OFFER):
+        if spare.name.startswith(f"{mark}-"):
+            _free(spare.path)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(spare.path)  # this process still reads it
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(f"{folder()}/.{mark}")
+
+
+def _path(name: str) -> str:
+    """Return a file's path. Raises FileNotFoundError for names that `write` does not return."""
+    path = folder()
+    if path is None or "/" in name or name.startswith("."):
+        raise FileNotFoundError(name)
+    return f"{path}/{name}"
+
+
+def _starts(sizes: Sequence[int]) -> list[int]:
+    """Return where the parts start."""
+    starts, end = [], HEAD.size + 8 * len(sizes)
+    for size in sizes:
+        starts.append(-(-end // ALIGNMENT) * ALIGNMENT)
+        end = starts[-1] + size
+    return starts

@@ -1,0 +1,1 @@
+"""A client's calls, from their arguments to their results."""

@@ -1,0 +1,124 @@
+"""The arguments in a call's message.
+
+Small values are in the message. Large ones are in shared memory, if the scheduler is on this machine. A
+future of another call is replaced by its result as soon as that is there.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
+
+from ray_sched.blobs.shared_files import OwnFile
+from ray_sched.client.future import Future
+from ray_sched.client.shared_values import Shared
+from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError, RaySchedError
+from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.values import error_in, from_value, to_value
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+
+class Needs:
+    """What the arguments of a call need besides its message, until the call is done."""
+
+    __slots__ = ("files", "futures")
+
+    def __init__(self) -> None:
+        self.futures: list[tuple[cb.Value, Future[Any]]] = []
+        """Each with the place of its result in the message."""
+        self.files: list[OwnFile] = []
+        """In shared memory."""
+
+
+NO_NEEDS: Final = Needs()
+
+
+def add_arguments(
+    arguments: cb.Arguments, what: str, given: Any, needs: Needs, shares: bool, by_name: bool
+) -> None:
+    """Add Python objects to a message, and what they need to `needs`. Raises BadMessageError.
+
+    With `shares`, large objects go to shared memory. For `by_name` see `pickling`. `what` names the call in
+    errors.
+    """
+    if not isinstance(given, (list, tuple)):
+        raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
+    for number, argument in enumerate(given, 1):
+        if isinstance(argument, Future) and argument.key is None:
+            needs.futures.append((arguments.values.add(), argument))
+            continue
+        try:
+            obj = argument.reference() if isinstance(argument, Future) else argument
+            if type(obj) is Shared:
+                obj = CloudburstReference(obj.key)
+            value = to_value(obj, shares, by_name=by_name)
+        except OtherPythonError:
+            raise
+        except Exception as error:
+            raise BadMessageError(
+                f"{what}: argument {number} cannot be pickled: {type(error).__name__}: {error}"
+            ) from error
+        if shares and value.shared:
+            needs.files.append(OwnFile(value.shared, obj))
+        arguments.values.append(value)
+
+
+def when_complete(
+    needs: Needs, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
+) -> None:
+    """Put the results of the futures into the message, and then `send` it.
+
+    If one of them has an error, call `fail` with it.
+    """
+    futures = {id(future): future for _, future in needs.futures}
+    unfinished = itertools.count(len(futures) - 1, -1)
+
+    def on_done(_: concurrent.futures.Future[Any]) -> None:
+        if next(unfinished):
+            return
+        try:
+            for place, future in needs.futures:
+                value = parse(cb.Value, future.raw(0))
+                if error_in(value) is not None:
+                    future.result(0)  # raises the function's own error
+                place.CopyFrom(value)
+                place.whole = True
+            send()
+        except RaySchedError as error:
+            fail(error)
+        except concurrent.futures.CancelledError:
+            fail(ExecutionError(f"{what} did not run: an argument was cancelled"))
+
+    for future in futures.values():
+        future.add_done_callback(on_done)
+
+
+def messages_in(call: cb.FunctionCall | cb.DagCall) -> Sequence[cb.FunctionCall | cb.DagCall]:
+    """Return a call and its continuations."""
+    messages = [call]
+    while isinstance(call, cb.DagCall) and call.HasField("continuation"):
+        call = call.continuation.call
+        messages.append(call)
+    return messages
+
+
+def arguments_in(call: cb.FunctionCall | cb.DagCall) -> list[cb.Arguments]:
+    if isinstance(call, cb.FunctionCall):
+        return [call.arguments]
+    return [
+        each for message in messages_in(call) for each in cast(cb.DagCall, message).function_args.values()
+    ]
+
+
+def move_into_message(call: cb.FunctionCall | cb.DagCall) -> None:
+    """Replace arguments in shared memory by their content."""
+    for arguments in arguments_in(call):
+        arguments.origin = ""
+        for value in arguments.values:
+            if value.shared:
+                whole = value.whole
+                value.CopyFrom(to_value(from_value(value)))
+                value.whole = whole

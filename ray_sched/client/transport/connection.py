@@ -1,0 +1,531 @@
+"""A client's connection to a scheduler: sends requests, and receives their replies and the results of calls.
+
+Each thread sends its own requests. A thread that waits for a result also receives, for all threads: that
+saves a switch between threads for each call. While no thread waits, the connection's own thread receives.
+
+Usually there is a connection for each port of the scheduler, and executors send results to an address of this
+machine. With `relay_port`, everything goes over a single connection to the relay (see `link.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import errno
+import heapq
+import itertools
+import logging
+import math
+import os
+import select
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final, NamedTuple
+
+import zmq
+
+from ray_sched.blobs.shared_memory import NearMark, is_near
+from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket, take_messages
+from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.wire.codec import ACCEPTED
+from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.ports import CALL_PORTS, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.readiness import HAS_EPOLL, READABLE, Readiness, Socket, Waker, has_message
+from ray_sched.wire.sockets import new_context
+
+log = logging.getLogger(__name__)
+
+READ_ATTEMPTS: Final = 3
+"""How often a request that only reads may be sent."""
+IDLE_S: Final = 0.5
+"""The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
+STANDBY_SLEEP_S: Final = 0.05
+"""Its shortest sleep while another thread receives."""
+RESEND_S: Final = 0.01
+"""Pause between attempts to send requests while there is no connection."""
+
+OnReply = Callable[["list[bytes] | RaySchedError"], None]
+"""Is called with the parts of a reply, or with the reason why there is none."""
+
+
+class _Request(NamedTuple):
+    """A request without a reply."""
+
+    on_reply: OnReply
+    port: int
+    what: str
+    timeout_s: float
+
+
+class _ThreadState(threading.local):
+    is_in_callback = False
+
+
+class Connection:
+    """A connection to a scheduler. Thread-safe. Callbacks run in the thread that receives, and must not
+    block."""
+
+    def __init__(self, host: str, local_ip: str, keys: Keys | None = None, relay_port: int = 0) -> None:
+        """Receive results at `local_ip`, or through the relay at `relay_port`.
+
+        Raises ConfigError if `local_ip` is not an address of this machine, NotRunningError if `host` is none.
+        """
+        self.host = f"{host}:{relay_port}" if relay_port else host
+        """What `connect` takes for this scheduler."""
+        self._ip = host
+        self._relay_port = relay_port
+        self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
+        """Is called with a call's id and its result, or where the result is (see `wire/answer_forms.py`)."""
+        self._keys = keys
+        self._context = new_context()
+        self._authenticator = Authenticator(self._context, None if relay_port else keys)
+        self._link: Link | None = None
+        self._near: NearMark | None = None
+        own_sockets: list[Socket] = []
+        try:
+            if relay_port:
+                self._link = self._linked()
+                own_sockets += self._link.socket, self._link.events
+            else:
+                own_sockets.append(self._bind(local_ip))
+        except BaseException:
+            self._authenticator.close()
+            self._context.destroy(0)
+            raise
+        self._address = ""
+        if not relay_port:
+            address = self._address = str(own_sockets[0].getsockopt_string(zmq.LAST_ENDPOINT))
+            if keys is not None:
+                self._address = keys.address_with_key(address)
+            else:
+                self._near = NearMark(address)
+        self._lock = threading.Lock()
+        self._ports: dict[int, PortSocket] = {}
+        self._has_unsent = False
+        self._requests: dict[int, _Request] = {}
+        self._numbers = itertools.count(1)
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        """A heap of (time, number, function to call)."""
+        self._deadlines: list[tuple[float, int]] = []
+        """A heap of (time, number of the request). Time-outs may be up to `IDLE_S` late."""
+        self._next_due = self._sleeps_until = math.inf
+        """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
+        self._closed = False
+        self._results_read: deque[list[bytes]] = deque()
+        """Results that `on_result` has not got yet."""
+        self._thread_state = _ThreadState()
+        self._pid = os.getpid()
+        self._wake = Waker()
+        self._readiness = Readiness(own_sockets, self._wake)
+        self._reader_lock = threading.Lock()
+        """Held by a thread that receives while it waits. Then the connection's own thread does not receive.
+        """
+        self._own_epoll: select.epoll | None = None
+        """Wakes the connection's own thread when `_readiness` has something, unless another thread receives.
+        Without `epoll`, only the own thread receives."""
+        self._epoll_fd = self._readiness.fileno()
+        if HAS_EPOLL:
+            self._own_epoll = select.epoll()
+            self._own_epoll.register(self._epoll_fd, READABLE)
+        self._thread = threading.Thread(target=self._run, name=f"connection-{host}", daemon=True)
+        self._thread.start()
+
+    @property
+    def reply_to(self) -> str:
+        """The address to which executors send results. Through a relay, it is known after the first reply."""
+        return self._address if self._link is None else self._link.addresses[0]
+
+    def address_of(self, port: int) -> str:
+        """Return the address to which requests for a port of the scheduler are sent."""
+        return tcp(self._ip, self._relay_port or port)
+
+    @property
+    def is_near(self) -> bool:
+        """Whether the scheduler runs on this machine, for this user."""
+        return self._near is not None and is_near(tcp(self._ip, FUNCTION_CALL))
+
+    # --- sending ---
+
+    def send_request(
+        self,
+        port: int,
+        parts: list[bytes],
+        what: str,
+        timeout_s: float,
+        on_reply: OnReply,
+        since: float | None = None,
+    ) -> None:
+        """Send a request without waiting for its reply. `what` names it in errors.
+
+        After `timeout_s` seconds without a reply, `on_reply` gets TimedOutError. The scheduler may have
+        carried out the request. The time counts from `since`, by default from now.
+
+        Raises NotRunningError if the connection is closed, or if `host` is not an address.
+        """
+        if os.getpid() != self._pid:
+            raise NotRunningError(f"{what}: a client does not work after a fork: connect in the new process")
+        deadline = (time.monotonic() if since is None else since) + timeout_s
+        with self._lock:
+            if self._closed:
+                raise NotRunningError(f"{what}: the client is closed: connect again")
+            number = next(self._numbers)
+            self._requests[number] = _Request(on_reply, port, what, timeout_s)
+            heapq.heappush(self._deadlines, (deadline, number))
+            frames = [number.to_bytes(8, "little"), b"", *parts]
+            to = self._ports.get(port) or self._connect(port)
+            if to.unsent or not to.send(frames):
+                to.unsent[number] = frames
+                self._has_unsent = True
+            self._readiness.check(to.socket)
+            if to.unsent or timeout_s < IDLE_S or has_message(to.socket):
+                self._wake.wake()
+
+    def request(
+        self, port: int, parts: list[bytes], what: str, timeout_s: float, *, attempts: int = 1
+    ) -> list[bytes]:
+        """Send a request, wait for its reply, and return the reply's parts.
+
+        A request that only reads may be sent several times within `timeout_s`, since messages can be lost.
+        Raises TimedOutError, NotRunningError: see `send_request`.
+        """
+        replied: concurrent.futures.Future[list[bytes]] = concurrent.futures.Future()
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if replied.done():
+                return
+            if isinstance(reply, RaySchedError):
+                replied.set_exception(reply)
+            else:
+                replied.set_result(reply)
+
+        since = time.monotonic()
+        for _ in range(attempts - 1):
+            self.send_request(port, parts, what, timeout_s, on_reply, since)
+            if self._is_done(replied, timeout_s / attempts):
+                return replied.result()
+        self.send_request(port, parts, what, timeout_s, on_reply, since)
+        self._is_done(replied, math.inf)
+        return replied.result()
+
+    def has_unaccepted_calls(self) -> bool:
+        return any(request.port in CALL_PORTS for request in self._requests.copy().values())
+
+    def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
+        """Wait until there is a reply, or until the time is over."""
+        if not self.is_in_callback():
+            return bool(concurrent.futures.wait([replied], None if timeout_s == math.inf else timeout_s).done)
+        until = time.monotonic() + timeout_s
+        while not replied.done() and (now := time.monotonic()) < until:  # no other thread receives
+            self._receive(min(until, now + STANDBY_SLEEP_S))
+        return replied.done()
+
+    def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]:
+        """Let the relay receive the store's answers, and return the addresses for them: for values, and for
+        those of the routing tier. See `Link.on_store_answer`."""
+        assert self._link is not None
+        self._link.on_store_answer = on_answer
+        _, values, routing = self._link.addresses
+        return values, routing
+
+    def send_to_store(self, address: str, message: bytes) -> bool:
+        """Send a message to a server of the key-value store through the relay. Returns False if there is no
+        connection."""
+        assert self._link is not None
+        with self._lock:
+            if self._closed or not self._link.send(address.encode(), [message]):
+                return False
+            self._readiness.check(self._link.socket)
+            if has_message(self._link.socket):
+                self._wake.wake()
+        return True
+
+    def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
+        """Call a function after this time, unless the connection is closed before."""
+        due = time.monotonic() + delay_s
+        with self._lock:
+            if not self._closed:
+                heapq.heappush(self._timers, (due, next(self._numbers), function))
+                self._wake.wake()
+
+    # --- receiving ---
+
+    def is_in_callback(self) -> bool:
+        """Return whether this thread runs a callback. It can make requests, but must not wait for results."""
+        return self._thread_state.is_in_callback
+
+    def receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
+        """Receive until `is_done()`, or until the time is over. Return at once if another thread receives."""
+        if self.is_in_callback():
+            raise RaySchedError(
+                "a callback of a future must not wait for another future, because its thread receives the "
+                "results: add a callback to the other one, too, or wait in a thread of your own"
+            )
+        own_epoll = self._own_epoll
+        if self._closed or own_epoll is None or not self._reader_lock.acquire(blocking=False):
+            return
+        try:
+            own_epoll.modify(self._epoll_fd, 0)
+            until = math.inf if timeout_s is None else time.monotonic() + timeout_s
+            while not is_done() and not self._closed and (now := time.monotonic()) < until:
+                self._receive(min(until, now + IDLE_S))
+        except (OSError, ValueError):
+            if not self._closed:
+                raise
+        finally:
+            self._reader_lock.release()
+            self._let_thread_receive(own_epoll)
+
+    @contextlib.contextmanager
+    def received_by(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+        """Let this thread's event loop receive meanwhile. That saves a switch between threads for each
+        result."""
+        assert self._own_epoll is not None
+        timer: asyncio.TimerHandle
+
+        def receive() -> None:
+            nonlocal timer
+            self._receive(0)
+            now = time.monotonic()
+            due = now if self._readiness.unread else min(self._next_due, now + IDLE_S)
+            if not now < timer.when() <= due:
+                timer.cancel()
+                timer = loop.call_at(due, receive)
+
+        timer = loop.call_later(0, receive)
+        try:
+            with self._reader_lock:
+                self._own_epoll.modify(self._epoll_fd, 0)
+                loop.add_reader(self._epoll_fd, receive)
+                yield
+        finally:
+            timer.cancel()
+            loop.remove_reader(self._epoll_fd)
+            self._let_thread_receive(self._own_epoll)
+
+    def _let_thread_receive(self, own_epoll: select.epoll) -> None:
+        try:
+            own_epoll.modify(self._epoll_fd, READABLE)
+            if self._readiness.unread or self._next_due < self._sleeps_until:
+                self._wake.wake()
+        except (OSError, ValueError):
+            return  # the connection was closed
+
+    def _run(self) -> None:
+        """The connection's own thread."""
+        try:
+            while not self._closed:
+                now = time.monotonic()
+                self._sleeps_until = min(now + IDLE_S, self._next_due)
+                if self._own_epoll is None:
+                    self._receive(self._sleeps_until)
+                    continue
+                shortest_s = STANDBY_SLEEP_S if self._reader_lock.locked() else 0.0
+                self._own_epoll.poll(
+                    max(shortest_s, 0.0 if self._readiness.unread else self._sleeps_until - now)
+                )
+                if not self._reader_lock.locked():
+                    self._receive(0)
+                    if self._reader_lock.locked():  # by a thread that may wait for what was received just now
+                        self._wake.wake()
+        except Exception:
+            log.exception("a client's connection failed, and with it all of its requests")
+        finally:
+            self._end()
+
+    def _receive(self, until: float) -> None:
+        """Wait for messages and timers until this time at the latest, and handle them."""
+        polled = self._readiness.poll(max(0.0, min(until, self._next_due) - time.monotonic()))
+        now = time.monotonic()
+        messages: list[list[bytes]] = []
+        replies: list[tuple[_Request | None, list[bytes]]] = []
+        with self._lock:
+            self._next_due = math.inf
+            if self._has_unsent:
+                self._send_unsent()
+            for socket in self._readiness.take(polled)[0]:
+                if take_messages(socket, messages):
+                    self._readiness.check(socket)
+            if self._link is not None and messages:
+                messages = self._link.take(messages)
+                self._readiness.check(self._link.socket)  # it may have sent something
+            for message in messages:
+                if len(message) == 2:
+                    self._results_read.append(message)
+                else:
+                    replies.append((self._request_of(message), message))
+            due = self._take_due(now)
+        state = self._thread_state
+        is_nested, state.is_in_callback = state.is_in_callback, True
+        try:
+            if replies or due:
+                self._run_callbacks(replies, due)
+            while self._results_read and not is_nested:  # else a callback waits for a reply, not for results
+                try:
+                    id, value = self._results_read.popleft()
+                except IndexError:  # another thread was faster
+                    break
+                self._run_callback(self.on_result, id.decode(errors="replace"), value)
+        finally:
+            state.is_in_callback = is_nested
+
+    def _run_callbacks(
+        self, replies: list[tuple[_Request | None, list[bytes]]], due: list[Callable[[], None]]
+    ) -> None:
+        for request, reply in replies:
+            if request is not None:
+                parts = reply[2:]
+                is_valid = len(parts) in (1, 2)
+                self._run_callback(
+                    request.on_reply, parts if is_valid else BadMessageError(f"a reply of {len(parts)} parts")
+                )
+        for function in due:
+            self._run_callback(function)
+
+    def _send_unsent(self) -> None:
+        blocked: set[PortSocket] = set()
+        waiting = [port for port in self._ports.values() if port.unsent]
+        while waiting:  # one request of each port at a time: they may share a connection
+            for port in waiting:
+                if port.send(next(iter(port.unsent.values()))):
+                    port.unsent.popitem(last=False)
+                    self._readiness.check(port.socket)
+                else:
+                    self._next_due = time.monotonic() + RESEND_S
+                    blocked.add(port)
+            waiting = [port for port in waiting if port.unsent and port not in blocked]
+        self._has_unsent = bool(blocked)
+
+    def _request_of(self, reply: list[bytes]) -> _Request | None:
+        """Return the request of a reply; None if it has timed out, or if the reply only accepts calls."""
+        if reply[0] != ACCEPTED:
+            return self._requests.pop(int.from_bytes(reply[0], "little"), None)
+        numbers = reply[-1]
+        for start in range(0, len(numbers), len(ACCEPTED)):
+            self._requests.pop(int.from_bytes(numbers[start : start + len(ACCEPTED)], "little"), None)
+        return None
+
+    def _take_due(self, now: float) -> list[Callable[[], None]]:
+        """Return the functions of timers and time-outs that are due."""
+        due: list[Callable[[], None]] = []
+        while self._timers and self._timers[0][0] <= now:
+            due.append(heapq.heappop(self._timers)[2])
+        if self._timers:
+            self._next_due = min(self._next_due, self._timers[0][0])
+        # While messages are unread, the replies may be among them: this process was busy, not the scheduler.
+        while (
+            not self._readiness.unread
+            and self._deadlines
+            and (self._deadlines[0][0] <= now or self._deadlines[0][1] not in self._requests)
+        ):
+            number = heapq.heappop(self._deadlines)[1]
+            if number in self._requests:
+                due.append(partial(self._time_out, number))
+        return due
+
+    def _run_callback(self, callback: Callable[..., None], *args: object) -> None:
+        try:
+            callback(*args)
+        except Exception:  # other messages are not affected
+            log.exception("a client's callback failed")
+
+    def _time_out(self, number: int) -> None:
+        with self._lock:
+            request = self._requests.pop(number, None)
+            if request is None:
+                return
+            if (port := self._ports.get(request.port)) is not None and number in port.unsent:
+                if self._link is not None and self._link.is_open:  # many others are being sent before it
+                    self._requests[number] = request
+                    heapq.heappush(self._deadlines, (time.monotonic() + request.timeout_s, number))
+                    return
+                del port.unsent[number]
+        if self._keys is None:
+            hint = "If it requires keys, connect with keys=FOLDER"
+        else:  # a scheduler does not answer clients that it does not admit
+            public_key = self._keys.public.decode()
+            hint = (
+                "Does it use keys (security.curve), is its key still the same, and is this client's key, "
+                f"{public_key}, among those that it admits?"
+            )
+        request.on_reply(
+            TimedOutError(
+                f"{request.what}: no reply from {self.address_of(request.port)} within "
+                f"{request.timeout_s:g} s: is the scheduler running (`ray-sched up`), and reachable from "
+                f"here? {hint}"
+            )
+        )
+
+    # --- opening and closing ---
+
+    def _bind(self, ip: str) -> Socket:
+        try:
+            socket: Socket = self._context.socket(zmq.PULL)
+            socket.linger = 0
+            socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
+            if self._keys is not None:
+                self._keys.bind(socket, FROM_EXECUTORS)
+            socket.bind(f"tcp://{ip}:*")
+        except zmq.ZMQError as error:
+            if error.errno == errno.EMFILE:
+                raise ConfigError(f"this process cannot open another client: {error}") from error
+            raise ConfigError(
+                f"cannot listen on {ip!r}: {error}; is it an address of this machine?"
+            ) from error
+        return socket
+
+    def _linked(self) -> Link:
+        try:
+            return Link(self._context, self._ip, self._relay_port, self._keys)
+        except zmq.ZMQError as error:
+            raise NotRunningError(f"cannot connect to {self.address_of(0)}: {error}") from error
+
+    def _connect(self, port: int) -> PortSocket:
+        if self._link is not None:
+            relayed = self._ports[port] = RelayedPortSocket(self._link, port)
+            return relayed
+        socket: Socket = self._context.socket(zmq.DEALER)
+        socket.linger = 0
+        # Without a connection, requests wait in `unsent`. ZeroMQ would send them even after their time-out.
+        socket.setsockopt(zmq.IMMEDIATE, 1)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
+        try:
+            if self._keys is not None:
+                self._keys.connect(socket, port)
+            socket.connect(tcp(self._ip, port))
+        except zmq.ZMQError as error:
+            socket.close(0)
+            raise NotRunningError(f"cannot connect to {tcp(self._ip, port)}: {error}") from error
+        connected = self._ports[port] = PortSocket(socket)
+        self._readiness.add(socket)
+        return connected
+
+    def close(self, timeout_s: float = 5.0) -> None:
+        """End all requests without a reply with NotRunningError. Can be called again."""
+        with self._lock:
+            if not self._closed:
+                self._closed = True
+                self._wake.wake()
+        if threading.current_thread() is not self._thread:
+            self._thread.join(timeout_s)
+
+    def _end(self) -> None:
+        with self._lock:
+            self._closed = True
+            requests, self._requests = self._requests, {}
+            self._timers.clear()
+            self._authenticator.close()
+            if self._link is not None:
+                self._link.close()
+            self._context.destroy(0)
+            if self._near is not None:
+                self._near.remove()
+            self._readiness.close()
+            if self._own_epoll is not None:
+                self._own_epoll.close()
+            self._wake.close()
+        for request in requests.values():
+            self._run_callback(request.on_reply, NotRunningError(f"{request.what}: the client was closed"))

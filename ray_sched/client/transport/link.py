@@ -1,0 +1,167 @@
+"""The one connection of a client that accepts none: it leads to the group's relay (see
+`wire/relay_protocol.py`)."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+import zmq
+
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import RELAY, tcp
+from ray_sched.wire.readiness import Socket, has_message
+from ray_sched.wire.relay_protocol import (
+    FROM_SCHEDULER,
+    GOODBYE,
+    HELLO,
+    MAX_MESSAGE_BYTES,
+    Message,
+    Session,
+)
+from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
+
+GOODBYE_MS: Final = 200
+"""How long the end of a client waits until its last message is sent."""
+OPTIONS: Final = {
+    # Without a connection, messages wait here and not in ZeroMQ.
+    "IMMEDIATE": 1,
+    "SNDHWM": 0,
+    "RCVHWM": 0,
+    "LINGER": GOODBYE_MS,
+    "MAXMSGSIZE": MAX_MESSAGE_BYTES,
+    "RECONNECT_IVL_MAX": 1000,
+    "CONNECT_TIMEOUT": 3000,
+    "TCP_MAXRT": 30_000,
+}
+
+BATCH: Final = 256
+"""Messages that are taken from one socket before the next one."""
+
+
+class Link:
+    """Not thread-safe."""
+
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], host: str, port: int, keys: Keys | None
+    ) -> None:
+        """Raises zmq.ZMQError if `host` is not an address."""
+        self.on_store_answer: Callable[[bytes, bytes], None] = lambda origin, answer: None
+        """Is called with `FROM_STORE` or `FROM_ROUTING` and an answer. Must not block."""
+        self.addresses: list[str] = []
+        """Where the relay receives for this client: results, the store's answers, those of its routing tier.
+        Empty until there was a connection."""
+        self._id = uuid.uuid4().bytes
+        self._session = Session()
+        self.is_open = False
+        """Whether the relay has answered over the present connection."""
+        self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
+        for name, value in OPTIONS.items():
+            with contextlib.suppress(zmq.ZMQError):  # some systems lack some TCP options
+                self.socket.setsockopt(getattr(zmq, name), value)
+        if keys is not None:
+            keys.connect(self.socket, RELAY)
+        self.events: zmq.Socket[bytes] = self.socket.get_monitor_socket(int(zmq.EVENT_HANDSHAKE_SUCCEEDED))
+        """Has a message after each reconnect."""
+        self.socket.connect(tcp(host, port))
+
+    def send(self, destination: bytes, parts: Sequence[bytes]) -> bool:
+        """Send a message to a port of the scheduler or a server of the store. It arrives even if the
+        connection breaks. Returns False if there is no connection.
+
+        Raises BadMessageError if it is too large.
+        """
+        if not self.is_open:
+            return False
+        self._send(self._session.next([destination, *parts]))
+        return True
+
+    @property
+    def has_room(self) -> bool:
+        """Whether requests should be sent now."""
+        return self._session.has_room
+
+    def take(self, received: Iterable[Sequence[bytes]]) -> list[list[bytes]]:
+        """Handle what was received from `socket` and `events`. Return the replies and results in it."""
+        taken: list[list[bytes]] = []
+        for raw in received:
+            if len(raw) != 1:  # an event
+                self._say_hello()
+                continue
+            message = Message.parse(raw[0])
+            origin, *parts = self._session.take(message) or [FROM_SCHEDULER]
+            if not message.number:
+                self._on_welcome(*parts)
+            elif origin != FROM_SCHEDULER:
+                self.on_store_answer(origin, parts[-1])
+            elif parts:
+                taken.append(parts)
+        if self.is_open and self._session.owes_confirmation:
+            self._send(self._session.once())
+        return taken
+
+    def close(self) -> None:
+        self._send(self._session.once(GOODBYE))
+        self.socket.disable_monitor()
+        self.socket.close()
+
+    def _say_hello(self) -> None:
+        self.is_open = False
+        has_message(self.socket)  # this lets ZeroMQ notice the new connection
+        confirmed = b"%d" % self._session.confirmed
+        self._send(self._session.once(HELLO, self._id, confirmed, " ".join(self.addresses).encode()))
+
+    def _on_welcome(self, addresses: bytes = b"") -> None:
+        if addresses:  # else the message only confirms
+            self.addresses = addresses.decode().split()
+            self.is_open = True
+            for message in self._session.unconfirmed():
+                self._send(message)
+
+    def _send(self, message: bytes) -> None:
+        try:
+            send_part(self.socket, message, DONTWAIT)
+        except zmq.Again:  # the connection is closed, and what is unconfirmed will be sent over the next one
+            self.is_open = False
+
+
+class PortSocket:
+    """The connection to a port of the scheduler."""
+
+    def __init__(self, socket: Socket) -> None:
+        self.socket = socket
+        self.unsent: OrderedDict[int, list[bytes]] = OrderedDict()
+        """Requests that ZeroMQ has not taken yet, by number."""
+
+    def send(self, frames: list[bytes]) -> bool:
+        try:
+            for frame in frames[:-1]:
+                send_part(self.socket, frame, DONTWAIT_SNDMORE)
+            send_part(self.socket, frames[-1], DONTWAIT)
+        except zmq.Again:
+            return False
+        return True
+
+
+class RelayedPortSocket(PortSocket):
+    """A port of the scheduler that is reached through the relay."""
+
+    def __init__(self, link: Link, port: int) -> None:
+        super().__init__(link.socket)
+        self._link = link
+        self._port = b"%d" % port
+
+    def send(self, frames: list[bytes]) -> bool:
+        return self._link.has_room and self._link.send(self._port, frames)
+
+
+def take_messages(socket: Socket, messages: list[list[bytes]]) -> bool:
+    """Add up to `BATCH` waiting messages to the list. Return whether there may be more."""
+    for _ in range(BATCH):
+        if not has_message(socket):
+            return False
+        messages.append(receive(socket))
+    return True

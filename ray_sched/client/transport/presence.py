@@ -1,0 +1,109 @@
+"""Reports this program to the scheduler, which cancels the calls of programs that die.
+
+`core/calls/programs.py` has the rule.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import getpass
+import os
+import socket
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from ray_sched.client.transport.connection import Connection, OnReply
+from ray_sched.errors import RaySchedError
+from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON
+from ray_sched.wire.ports import CONNECT
+
+GOODBYE_S: Final = 1.0
+"""How long the end of a program waits for the scheduler."""
+
+
+class Presence:
+    def __init__(self, connection: Connection, id: str) -> None:
+        self._connection = connection
+        self._id = id
+        self._has_reported = False
+        host, port = connection.address_of(CONNECT).removeprefix("tcp://").rsplit(":", 1)
+        _scheduler_ports.add((socket.gethostbyname(host), int(port)))
+
+    def report(self, timeout_s: float, on_reply: OnReply) -> None:
+        """Report the program. This is also a check whether the scheduler replies."""
+        if not self._has_reported:
+            self._has_reported = True
+            at_exit(self._on_exit)
+        report = PROGRAM + f"{self._id} {self._connection.reply_to} {_describe()}".encode()
+        self._connection.send_request(
+            CONNECT, [report, WANTS_REASON], "check the scheduler", timeout_s, on_reply
+        )
+
+    def say_goodbye(self) -> None:
+        """Let the program's calls go on after its end."""
+        if self._has_reported:
+            self._has_reported = False
+            with contextlib.suppress(RaySchedError):
+                parts = [GOODBYE + self._id.encode(), WANTS_REASON]
+                self._connection.request(CONNECT, parts, "say goodbye", GOODBYE_S)
+
+    def _on_exit(self) -> None:
+        if not _is_notebook():  # the end or restart of a kernel stops its program
+            self.say_goodbye()
+
+
+def at_exit(function: Callable[[], None]) -> None:
+    """Call a function when this process ends normally. `atexit` does nothing in processes of
+    `multiprocessing`."""
+    waiting = {os.getpid(): function}
+
+    def call_once() -> None:  # and not in a fork
+        waiting.pop(os.getpid(), lambda: None)()
+
+    atexit.register(call_once)
+    if "multiprocessing.util" in sys.modules:
+        from multiprocessing import util
+
+        util.Finalize(None, call_once, exitpriority=0)
+
+
+def _is_notebook() -> bool:
+    kernel = sys.modules.get("ipykernel.kernelapp")
+    return kernel is not None and bool(kernel.IPKernelApp.initialized())
+
+
+def _describe() -> str:
+    """Return a name by which its user recognizes the program."""
+    program = "notebook" if _is_notebook() else os.path.basename(sys.argv[0]) or "python"
+    try:
+        user = getpass.getuser()
+    except (OSError, KeyError, ImportError):  # the user id has no name
+        user = str(os.getuid()) if hasattr(os, "getuid") else "somebody"
+    return f"{program}, process {os.getpid()} of {user}@{socket.gethostname()}"
+
+
+_scheduler_ports: set[tuple[str, int]] = set()
+"""The addresses to which the connections of this process lead."""
+
+
+def _close_inherited() -> None:
+    """Close the connections that a forked process has from its parent: while one is open, the scheduler does
+    not see that the parent has died."""
+    for descriptor in os.listdir("/dev/fd") if _scheduler_ports else ():
+        with contextlib.suppress(OSError):  # it is no socket, or has no peer
+            inherited = socket.socket(fileno=int(descriptor))
+            try:
+                is_ours = inherited.getpeername()[:2] in _scheduler_ports
+            except OSError:
+                is_ours = False
+            if is_ours:
+                inherited.close()
+            else:
+                inherited.detach()
+    _scheduler_ports.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_close_inherited)

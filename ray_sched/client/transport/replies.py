@@ -1,0 +1,49 @@
+"""The scheduler's replies to requests: a refusal becomes an error."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.errors import QueueFullError, RaySchedError, RefusedError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import ERRORS, parse
+
+_REASONS: Final[dict[int, str]] = {
+    cb.FUNC_NOT_FOUND: "a function that it needs is not registered: register it first",
+    cb.NOT_PINNED: "the executor does not hold the function any more: try again",
+    cb.NO_SUCH_DAG: "no DAG of that name exists: register it first",
+    cb.NO_RESOURCES: "no executor can take it now: try again later, or start more executors",
+    cb.DAG_ALREADY_EXISTS: "a DAG of that name exists: delete it first",
+}
+"""For original schedulers, which send a code without a reason."""
+
+
+_HASH: Final = re.compile(GENERATED_MARK + "[0-9a-f]{12}")
+"""In the names of functions and DAGs without a public name."""
+
+
+def response_in(
+    reply: list[bytes] | RaySchedError, what: str, invalid: type[RefusedError] = RefusedError
+) -> cb.GenericResponse:
+    """Return the response in a reply, or raise its error. `what` names the request in errors.
+
+    `invalid` is raised for an execution error, if the request executes nothing.
+    """
+    if isinstance(reply, RaySchedError):
+        raise reply
+    raw, *reason = reply
+    response = parse(cb.GenericResponse, raw)
+    if response.success:
+        return response
+    text = _HASH.sub("", b"".join(reason).decode(errors="replace"))
+    if response.retry_after_ms:
+        raise QueueFullError(f"{what}: {text}")
+    raise refusal(response.error, text, what, invalid)
+
+
+def refusal(code: int, reason: str, what: str, invalid: type[RefusedError] = RefusedError) -> RefusedError:
+    """Return the error for an error code of the scheduler."""
+    kind = invalid if code == cb.EXECUTION_ERROR else ERRORS.get(code, RefusedError)
+    return kind(f"{what}: {reason or _REASONS.get(code, 'the scheduler refused it without a reason')}")

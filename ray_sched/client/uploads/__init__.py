@@ -1,0 +1,1 @@
+"""When a client registers a function, and under which name."""

@@ -1,0 +1,225 @@
+"""Registering a Python function before its first call, and again
+
+- if the function, something that it refers to, or a module of the program has changed,
+- after an hour, because functions without a public name expire,
+- if the group was started anew, and does not know it any more.
+
+A small function without a public name travels in its first calls instead: many are called only once.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import math
+import sys
+import threading
+import time
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final
+
+from ray_sched.client.session import RENEW_S, Session
+from ray_sched.client.uploads.fingerprints import meaning_of
+from ray_sched.code import sources
+from ray_sched.code.captured import Captured
+from ray_sched.code.function_code import build_function, check_callable
+from ray_sched.code.large_variables import Piece
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import BATCH_BYTES
+
+Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+CALLS_WITH_BODY: Final = 10
+MAX_LATEST: Final = 1000
+MAX_LATEST_BYTES: Final = 1 << 28
+"""The same for the data that these functions refer to. The latest function is always kept."""
+
+
+class Snapshot:
+    """What a function refers to, and the program's source files, when the function is registered."""
+
+    def __init__(self, function: Callable[..., Any], captured: Captured | None = None) -> None:
+        """`captured` is what the function refers to, if that is known."""
+        self._program = sources.version()
+        self.captured = captured if captured is not None and captured.is_same() else Captured(function)
+
+    def is_current(self) -> bool:
+        return self.captured.is_same() and self._program == sources.version()
+
+    @functools.cached_property
+    def meaning(self) -> str:
+        """The hash of what the function does."""
+        return meaning_of(self.captured)
+
+
+class Registration:
+    """Registers a Python function when it is called.
+
+    Without a public name, the name has a hash of the function's code. So different functions never replace
+    each other.
+    """
+
+    def __init__(
+        self,
+        client: Session,
+        function: Callable[..., Any],
+        public_name: str | None,
+        wrap: Wrap,
+        captured: Captured | None = None,
+        kind: str = "",
+    ) -> None:
+        """`wrap` makes the function that executors run. `captured` is what it refers to, if that is known.
+        `kind` is the kind of executor for other programs' calls."""
+        check_callable(function, public_name or qualified_name(function))
+        self._client = client
+        self.function = function
+        self._public_name = public_name
+        self._wrap = wrap
+        self._kind = kind
+        self._captured = captured
+        self._name = ""
+        self._recursive_name = ""
+        """For a function that refers to itself. Its code contains its name, so the name cannot have a hash.
+        """
+        self._message: cb.Function | None = None
+        """To register the function again as it was."""
+        self._large: list[Piece] = []
+        self._calls_with_body = 0
+        self._snapshot: Snapshot | None = None
+        self._renew_at = 0.0
+        self._renewal = 0
+        """`Renewals.number` when it was registered."""
+        self._is_pickling = False
+        self._lock = threading.RLock()
+
+    def for_call(self) -> tuple[str, bytes]:
+        """Return the function's name, and its body unless it is registered. Raises as `register` does."""
+        if not self._is_due():
+            return self._name, b""
+        with self._lock:
+            if self._message is None or not self._is_current():
+                self._message = self._build(self._public_name or qualified_name(self.function))
+            if not self._calls_with_body:
+                return self.register(), b""
+            self._calls_with_body -= 1
+            self._client.register_program(self._message)
+            return self._message.name, self._message.body
+
+    def _is_due(self) -> bool:
+        return not (
+            self._is_current()
+            and time.monotonic() < self._renew_at
+            and self._client.calls.renewals.number == self._renewal
+        )
+
+    def register(self) -> str:
+        """Register the function if that is due, and return its name.
+
+        Raises BadMessageError, RefusedError, TimedOutError, NotRunningError.
+        """
+        renewals = self._client.calls.renewals
+        number = renewals.number
+        if not self._is_due():
+            return self._name
+        with self._lock:
+            title = self._public_name or qualified_name(self.function)
+            if self._is_pickling:  # pickling the function asks for its own name
+                self._recursive_name = (
+                    self._recursive_name or f"{title}{GENERATED_MARK}{uuid.uuid4().hex[:12]}"
+                )
+                return self._public_name or self._recursive_name
+            if self._message is None or not self._is_current():
+                self._message = self._build(title)
+            elif self._snapshot is not None:
+                self._is_pickling = True  # it may be among them
+                try:
+                    for remote in self._snapshot.captured.remote:  # they expire, too
+                        _ = remote.name
+                finally:
+                    self._is_pickling = False
+            message = self._message
+            for piece in self._large:
+                self._client.register_piece(piece)
+            self._client.register_message(message)
+            # Another program may have replaced a public function since.
+            self._renew_at = time.monotonic() + RENEW_S if message.expires else math.inf
+            self._name, self._renewal = message.name, number
+            self._calls_with_body = 0
+            if self._public_name is not None:
+                renewals.by_name[message.name] = self.register
+            return self._name
+
+    @property
+    def meaning(self) -> str:
+        """The hash of what the registered function does; "" if its name says enough."""
+        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.meaning
+
+    def _is_current(self) -> bool:
+        return self._snapshot is not None and self._snapshot.is_current()
+
+    def _build(self, title: str) -> cb.Function:
+        snapshot = Snapshot(self.function, self._captured)
+        is_private = self._public_name is None
+        large: list[Piece] | None = [] if is_private and self._client.has_only_ours else None
+        self._is_pickling = True
+        try:
+            message = build_function(
+                self._wrap(self.function), title, snapshot.captured, expires=is_private, large=large
+            )
+        finally:
+            self._is_pickling = False
+        message.kind, self._large = self._kind, large or []
+        body = message.body
+        is_small = is_private and self._client.has_only_ours and len(body) < BATCH_BYTES and not large
+        self._calls_with_body, self._renew_at = (
+            CALLS_WITH_BODY if is_small and not self._recursive_name else 0,
+            0.0,
+        )
+        if is_private:
+            digest = hashlib.sha256(body).hexdigest()[:12]
+            message.name = self._recursive_name or f"{title}{GENERATED_MARK}{digest}"
+        self._snapshot, self._captured = snapshot, None
+        return message
+
+
+class LatestFunctions:
+    """The remote functions of the functions that were called last without a decorator.
+
+    Those that refer to objects that can change are not kept: they are pickled for each call.
+    """
+
+    def __init__(self, make: Callable[[Any, Captured], Any]) -> None:
+        """`make` returns the remote function of a Python function."""
+        self._make = make
+        self._latest: OrderedDict[Any, tuple[Any, int]] = OrderedDict()
+        """The remote functions, and how many bytes their data takes."""
+        self._bytes = 0
+        self._lock = threading.Lock()
+
+    def of(self, function: Any) -> Any:
+        try:
+            found = self._latest.get(function)
+        except TypeError:  # the object has no hash
+            return self._make(function, Captured(function))
+        if found is not None:
+            return found[0]
+        captured = Captured(function)
+        remote = self._make(function, captured)
+        if captured.is_constant:
+            size = sum(sys.getsizeof(value) for _, value in captured.data)
+            with self._lock:
+                if self._latest.setdefault(function, (remote, size))[0] is remote:
+                    self._bytes += size
+                while len(self._latest) > MAX_LATEST or (
+                    self._bytes > MAX_LATEST_BYTES and len(self._latest) > 1
+                ):
+                    self._bytes -= self._latest.popitem(last=False)[1][1]
+        return remote
+
+
+def qualified_name(function: Callable[..., Any]) -> str:
+    named: Any = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"

@@ -1,0 +1,1 @@
+"""Starting and stopping the processes of a group, and reading its configuration."""

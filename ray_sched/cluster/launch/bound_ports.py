@@ -1,0 +1,99 @@
+"""The ports that a group binds, and a check that they are free before anything starts."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+from pathlib import Path
+
+from ray_sched.client.transport.port_probe import listening
+from ray_sched.config import PAGE_PORT, Config
+from ray_sched.errors import ConfigError, PortTakenError
+from ray_sched.wire import ports
+
+_LISTEN = "0A"
+
+
+def group_ports(config: Config) -> dict[int, str]:
+    """Return the ports that a group binds on `config.host`, each with its purpose."""
+    bound = {port.number: port.purpose for port in ports.SCHEDULER} | {ports.RELAY: "relay"}
+    if config.kvs.host == "embedded":
+        routing = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
+        bound |= {**dict.fromkeys(routing, "KVS routing"), ports.KVS_STORAGE: "KVS storage"}
+    bound = {ports.endpoint(config.address, port)[1]: purpose for port, purpose in bound.items()}
+    if config.web.port not in (0, PAGE_PORT) and config.web_host == config.host:
+        bound[config.web.port] = "web page"
+    for kind in ports.EXECUTOR:
+        base, threads = getattr(config.ports, kind.purpose), range(config.executors_on_host)
+        bound |= {config.ports.port(base, tid): f"executor {tid}'s {kind.purpose}" for tid in threads}
+    return bound
+
+
+def check_free(config: Config) -> None:
+    """Raise PortTakenError if a port of the group is taken, or ConfigError if its host is not an address of
+    this machine. An address on another node of a Ray cluster is not checked."""
+    for port, purpose in group_ports(config).items():
+        with socket.socket() as probe:
+            # ZeroMQ sets this, too: connections that are closing do not count.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((config.host, port))
+            except OSError as error:
+                if error.errno == errno.EADDRNOTAVAIL:
+                    if config.ray_address:
+                        return
+                    raise ConfigError(
+                        f"host = {config.host!r} is not allowed; it must be an address of this machine"
+                    ) from None
+                where = f"port {port} ({purpose}) on {config.host}"
+                if error.errno != errno.EADDRINUSE:
+                    raise PortTakenError(f"{where}: {error.strerror}") from None
+                raise PortTakenError(
+                    f"{where} is taken by {port_holder(config.host, port)}; stop that, or choose another "
+                    "address with --host, or other ports with --layout"
+                ) from None
+    if other := listening(config.host):
+        host, port = ports.endpoint(other, ports.CONNECT)
+        raise PortTakenError(
+            f"programs would connect to {port_holder(host, port)}, which has port {port} on {host}; stop "
+            "that, or choose another address with --host"
+        )
+
+
+def port_holder(host: str, port: int) -> str:
+    """Return the id and the command line of the process that listens there, as far as this user can
+    see them."""
+    inodes = _listening_inodes(host, port)
+    for process in Path("/proc").glob("[0-9]*"):
+        if inodes & _socket_inodes(process):
+            command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+            return f"process {process.name} ({command[:100]})"
+    return "another user's process (a scheduler group, or a Cloudburst scheduler, executor or Anna server)"
+
+
+def _listening_inodes(host: str, port: int) -> set[str]:
+    """Return the inodes of sockets that listen on the port, on this address or on all (/proc/net/tcp,
+    proc(5))."""
+    ipv4 = socket.inet_aton(host)[::-1].hex().upper()
+    addresses = {ipv4, "0" * 8, f"{'0' * 16}FFFF0000{ipv4}", "0" * 32}
+    inodes = set()
+    for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6")):
+        for line in table.read_text().splitlines()[1:] if table.exists() else ():
+            fields = line.split()
+            address, _, hex_port = fields[1].partition(":")
+            if address in addresses and int(hex_port, 16) == port and fields[3] == _LISTEN:
+                inodes.add(fields[9])
+    return inodes
+
+
+def _socket_inodes(process: Path) -> set[str]:
+    inodes = set()
+    # The process may have ended, or belong to another user.
+    with contextlib.suppress(OSError):
+        for descriptor in (process / "fd").iterdir():
+            target = os.readlink(descriptor)
+            if target.startswith("socket:["):
+                inodes.add(target[8:-1])
+    return inodes

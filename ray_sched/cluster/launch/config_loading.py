@@ -1,0 +1,429 @@
+"""Reads the configuration from a YAML file, environment variables and flags.
+
+Flags win over variables, and variables over the file. The file may use the keys of the original Cloudburst.
+Every error names the source, the setting, its value and what is allowed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import ipaddress
+import json
+import logging
+import os
+import re
+import socket
+import sys
+import typing
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from ray_sched.cluster import ray_environment
+from ray_sched.cluster.launch import processes
+from ray_sched.config import Config, Constants, KindConfig
+from ray_sched.errors import ConfigError
+from ray_sched.wire.kinds import CPU, GPU
+from ray_sched.wire.ports import FIRST_PLACED
+
+log = logging.getLogger(__name__)
+
+_MAY_INSTALL_US: Final = (
+    r"(?i)ray[-_.]sched|[\s'\"](-r|-e|--requirement|--editable|\.*/)|git\+|\.(whl|zip|tar\.gz)"
+)
+"""In a conda environment: this package, or a file or repository that may contain it."""
+_PREFIX: Final = "RAY_SCHED_"
+_OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", ray_environment.ANY_RAY, processes.MARK)
+
+_LEGACY: Final = {
+    "ip": "host",
+    "mgmt_ip": "mgmt",
+    "scheduler.routing_address": "kvs.host",
+    "scheduler.policy": "policy.name",
+}
+"""Keys of the original Cloudburst, and the settings that they stand for."""
+_LEGACY_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
+
+# fmt: off
+_REMOVED: Final = frozenset((
+    "answer_timeout_s", "background_nice", "ray_timeout_s", "remembered", "policy.backoff_lone_executor",
+    "scheduler.heartbeat_s", "scheduler.max_control_bytes", "scheduler.max_name_bytes",
+    "scheduler.max_dag_functions", "scheduler.max_executors", "scheduler.request_timeout_s",
+    "scheduler.table_timeout_s", "scheduler.result_timeout_s", "scheduler.demand_s",
+    "scheduler.reservation_timeout_s", "scheduler.reservation_check_s", "scheduler.pin_grace_s",
+    "scheduler.lost_call_timeout_s", "scheduler.noted_calls_bytes", "scheduler.api_threads",
+    "scheduler.request_threads", "ingress.loop_timeout_s", "executor.nodes_period_s",
+    "executor.status_period_s", "executor.start_timeout_s", "executor.trigger_timeout_s",
+    "executor.depart_timeout_s", "executor.depart_linger_s", "executor.reload_period_s", "executor.linger_ms",
+    "kvs.retries", "gossip.mgmt_timeout_s", "stats.period_s", "stats.flush_s", "stats.policy_period_s",
+    "stats.metrics_period_s",
+))
+# fmt: on
+"""Settings of former versions. They are ignored with a warning."""
+
+_Given = dict[str, tuple[Any, str]]
+"""Values by the name of their setting, each with its source."""
+
+
+@dataclass(frozen=True)
+class Field:
+    """A setting."""
+
+    name: str
+    """With its section: `executor.count`."""
+    type: Any
+    default: Any
+    help: str
+    choices: tuple[str, ...]
+    minimum: float | None
+    maximum: float | None
+    kind: str
+
+    @property
+    def variable(self) -> str:
+        return _variable(self.name)
+
+
+def load(
+    file: str | Path | Mapping[str, Any] | None,
+    environ: Mapping[str, str],
+    flags: Mapping[str, tuple[str, Any]],
+    defaults: Config | None = None,
+) -> Config:
+    """Return the configuration that all sources give together. Raises ConfigError.
+
+    `flags` has the name and the value of a flag by its setting: `{"executor.count": ("--executors", 3)}`.
+    """
+    known = {field.name: field for field in fields()}
+    given = _from_file(file, known) | _from_environment(environ, known)
+    for name, (flag, value) in flags.items():
+        if name not in known:
+            raise _no_setting(flag, name, known)
+        given[name] = value, flag
+    config = (defaults or Config()).replace(
+        **{name: _converted(known[name], *item) for name, item in given.items()}
+    )
+    _check_together(config, given)
+    return config
+
+
+def fields() -> Iterator[Field]:
+    """Return all settings."""
+    yield from _fields(Config, "")
+
+
+def fields_of_kind(name: str) -> Iterator[Field]:
+    """Return the settings of a kind of executor."""
+    yield from _fields(KindConfig, f"executor.kinds.{name}.")
+
+
+def _fields(tree: type[Any], prefix: str) -> Iterator[Field]:
+    types = typing.get_type_hints(tree)
+    for field in dataclasses.fields(tree):
+        kind = types[field.name]
+        if not dataclasses.is_dataclass(kind):
+            default = {} if field.default is dataclasses.MISSING else field.default
+            yield Field(prefix + field.name, kind, default, **field.metadata)
+        elif kind is not Constants:
+            yield from _fields(types[field.name], f"{prefix}{field.name}.")
+
+
+def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, Field]) -> _Given:
+    if file is None:
+        return {}
+    content, file = (dict(file), "config") if isinstance(file, Mapping) else (read_yaml(Path(file)), file)
+    if content is None:
+        return {}
+    if not isinstance(content, dict):
+        raise ConfigError(f"{file}: must hold keys and values, not a {type(content).__name__}")
+    sections = {name.partition(".")[0] for name in {*known, *_REMOVED} if "." in name}
+    given: _Given = {}
+    for key, value in _flat(content, sections):
+        name = _LEGACY.get(key, key)
+        if key in _LEGACY_IGNORED:
+            log.info("%s: %s has no meaning here and is ignored", file, key)
+        elif key in _REMOVED:
+            log.warning("%s: %s is no longer a setting and is ignored", file, key)
+        elif name in sections:
+            raise ConfigError(f"{file}: {key} = {value!r} is not allowed; it is a section with settings")
+        elif name not in known:
+            raise _no_setting(str(file), key, {*known, *sections, *_LEGACY})
+        elif name in given:
+            raise ConfigError(f"{file}: {key} = {value!r} sets {name} a second time; give it once")
+        else:
+            is_default = value is None or (key == "mgmt_ip" and value == "NULL")
+            source = f"{file} ({key})" if key != name else str(file)
+            given[name] = known[name].default if is_default else value, source
+    return given
+
+
+def _flat(content: Mapping[Any, Any], sections: Iterable[str]) -> Iterator[tuple[str, Any]]:
+    for key, value in content.items():
+        if key not in sections:
+            yield str(key), value
+        elif isinstance(value, dict):
+            yield from ((f"{key}.{name}", inner) for name, inner in value.items())
+        elif value is not None:
+            yield key, value
+
+
+def _from_environment(environ: Mapping[str, str], known: Mapping[str, Field]) -> _Given:
+    by_variable = {field.variable: field.name for field in known.values()}
+    removed = {_variable(name) for name in _REMOVED}
+    given: _Given = {}
+    for variable, value in environ.items():
+        if not variable.startswith(_PREFIX) or variable in _OTHER_VARIABLES or not value.strip():
+            continue  # a variable without a value counts as not given
+        if variable in removed:
+            log.warning("environment: %s is no longer a setting and is ignored", variable)
+        elif variable not in by_variable:
+            raise _no_setting("environment", variable, by_variable)
+        else:
+            given[by_variable[variable]] = value, variable
+    return given
+
+
+def _variable(name: str) -> str:
+    return _PREFIX + name.replace(".", "_").upper()
+
+
+def _no_setting(source: str, name: str, known: Iterable[str]) -> ConfigError:
+    close = difflib.get_close_matches(name, list(known), n=1)
+    hint = f"did you mean {close[0]}?" if close else f"there are: {', '.join(sorted(known))}"
+    return ConfigError(f"{source}: {name} is no setting; {hint}")
+
+
+def _not_allowed(source: str, name: str, value: Any, allowed: object) -> ConfigError:
+    return ConfigError(f"{source}: {name} = {value!r} is not allowed; it must be {allowed}")
+
+
+def _converted(field: Field, value: Any, source: str) -> Any:
+    try:
+        if field.name == "executor.kinds":
+            return {name: _kind(name, given, source) for name, given in _mapping(value).items()}
+        if typing.get_origin(field.type) is Mapping:
+            return _mapping(value)
+        if field.kind == "size":
+            return _size(value)
+        if typing.get_origin(field.type) is not tuple:
+            return _checked(field, _parsed(field.type, value))
+        items = value.split(",") if isinstance(value, str) else value
+        if not isinstance(items, (list, tuple)):
+            raise ValueError("a list")
+        return tuple(_checked(field, text) for item in items if (text := _parsed(str, item)))
+    except ConfigError:
+        raise
+    except ValueError as allowed:
+        raise _not_allowed(source, field.name, value, allowed) from None
+
+
+def _mapping(value: Any) -> dict[str, Any]:
+    try:
+        found = json.loads(value) if isinstance(value, str) else value
+    except ValueError:
+        found = None
+    if not isinstance(found, dict):
+        raise ValueError("names with their values")
+    return found
+
+
+def _size(value: Any) -> int:
+    found = re.fullmatch(r"(\d+\.?\d*(?:e\+?\d\d?)?) ?(?:([kmgt])(i?))?b?", str(value).strip().lower())
+    if found is None:
+        raise ValueError("a number of bytes, or a size such as 500MB or 16GiB")
+    number, prefix, is_binary = found.groups()
+    return int(Decimal(number) * (1024 if is_binary else 1000) ** " kmgt".index(prefix or " "))
+
+
+def _kind(name: str, given: Any, source: str) -> KindConfig:
+    """Return a kind of executor. A ValueError says what is allowed."""
+    if name == CPU or not re.fullmatch(r"[a-z0-9._-]{1,63}", name):
+        raise ValueError(f"kinds with other names than {CPU}, of small letters, digits, dots and dashes")
+    known, prefix = {field.name: field for field in fields_of_kind(name)}, f"executor.kinds.{name}."
+    values: dict[str, Any] = {"num_gpus": float(name == GPU)}
+    for key, value in _mapping(given or {}).items():
+        if prefix + key not in known:
+            raise _no_setting(source, prefix + key, known)
+        if value is not None:
+            values[key] = _converted(known[prefix + key], value, source)
+    kind = KindConfig(**values)
+    if 0 < kind.max_count < kind.count:
+        raise _not_allowed(
+            source, f"{prefix}max_count", kind.max_count, f"0, or at least count, {kind.count}"
+        )
+    _check_runtime_env(kind.runtime_env, f"{prefix}runtime_env", source)
+    return dataclasses.replace(kind, runtime_env=_typed(kind.runtime_env))
+
+
+def _check_runtime_env(environment: Mapping[str, Any], name: str, source: str) -> None:
+    """Raise ConfigError for a `runtime_env` in which no executor can start."""
+    for key in ("working_dir", "py_modules"):
+        given = environment.get(key) or []
+        for path in given if isinstance(given, (list, tuple)) else [given]:
+            if "://" not in str(path):
+                allowed = (
+                    "the URL of a zip file, such as file:///shared/code.zip or s3://bucket/code.zip, because "
+                    "Ray uploads no local files for an actor. The modules of your program reach the "
+                    "executors without this setting"
+                )
+                raise _not_allowed(source, f"{name}.{key}", str(path), allowed)
+    conda = environment.get("conda")
+    packages = str(conda) if isinstance(conda, Mapping) else None
+    if isinstance(conda, str) and conda.endswith((".yml", ".yaml")) and os.path.isfile(conda):
+        packages = Path(conda).read_text(errors="replace")
+    if packages is not None and not re.search(_MAY_INSTALL_US, packages):
+        allowed = (
+            "an environment with ray_sched among its pip packages, because conda starts with an empty one. "
+            "With `pip` in place of `conda`, the installed packages stay"
+        )
+        raise _not_allowed(source, f"{name}.conda", conda, allowed)
+
+
+def _typed(value: Any, key: str = "") -> Any:
+    """Convert the few values of a `runtime_env` that are not texts: `read_yaml` returns only texts."""
+    if isinstance(value, dict):
+        return {name: str(item) if key == "env_vars" else _typed(item, name) for name, item in value.items()}
+    if key in ("pip_check", "uv_check", "eager_install"):
+        return _one_of(("true", "false"), str(value)) == "true"
+    return _parsed(int, value) if key == "setup_timeout_seconds" else value
+
+
+def _parsed(kind: type[Any], value: Any) -> Any:
+    """Convert a value to str, int or float. A ValueError says what is allowed."""
+    if kind is str:
+        if isinstance(value, (dict, list, bool)):
+            raise ValueError("a text")
+        return str(value).strip()
+    text = str(value).strip().lower()
+    try:
+        number = Decimal(int(text, 16) if text.startswith("0x") else text)
+        if abs(number) <= sys.float_info.max and (kind is float or number == number.to_integral_value()):
+            return kind(number)
+    except (ValueError, ArithmeticError):
+        pass
+    raise ValueError("a whole number" if kind is int else "a finite number")
+
+
+def _checked(field: Field, value: Any) -> Any:
+    """Return the value in the form in which it is used. A ValueError says what is allowed."""
+    if value == field.default:
+        return value
+    if field.choices:
+        value = _one_of(field.choices, value)
+    low, high = field.minimum, field.maximum
+    if (low is not None and value < low) or (high is not None and value > high):
+        raise ValueError(f"between {low:g} and {high:g}" if high is not None else f"at least {low:g}")
+    match field.kind:
+        case "address":
+            return _address(value)
+        case "file" | "folder":
+            # Actors have other working directories.
+            path = Path(os.path.abspath(os.path.expanduser(value)))
+            if field.kind == "file" and (path.is_dir() or not path.parent.is_dir()):
+                raise ValueError("a file in a folder that exists")
+            return str(path)
+        case "policy":
+            from ray_sched.core.policies import policy_names
+
+            return _one_of(policy_names(), value)
+        case "name":
+            if not all(c.isalnum() or c in "._-" for c in value):
+                raise ValueError("made of letters, digits, dots, dashes and underscores")
+        case "ray address":
+            host, _, port = value.rpartition(":")
+            if value != "auto" and not (host and "/" not in host and port.isdigit()):
+                raise ValueError("HOST:PORT of the cluster's head, or auto")
+    return value
+
+
+def _one_of(names: Iterable[str], value: str) -> str:
+    """Return the name that was meant, in upper or lower case."""
+    for name in names:
+        if name.casefold() == value.casefold():
+            return name
+    raise ValueError(f"one of {', '.join(names)}")
+
+
+def _address(value: str) -> str:
+    """Return the IPv4 address of a host."""
+    if value == "localhost":
+        return "127.0.0.1"
+    try:
+        ip = ipaddress.ip_address(value)
+    except ValueError:
+        try:
+            ip = ipaddress.ip_address(socket.gethostbyname(value))
+        except (OSError, UnicodeError):
+            raise ValueError("an IPv4 address, or a name that resolves to one") from None
+    if ip.version != 4 or ip.is_unspecified or ip.is_multicast:
+        raise ValueError("an IPv4 address that others can connect to")
+    return str(ip)
+
+
+def _check_together(config: Config, given: _Given) -> None:
+    """Refuse values that are allowed alone, but not with the others."""
+
+    def refuse(name: str, value: Any, allowed: str) -> NoReturn:
+        raise _not_allowed(given.get(name, (None, "default"))[1], name, value, allowed)
+
+    executor, kvs, hosted = config.executor, config.kvs, config.executors_on_host
+    if hosted >= FIRST_PLACED:
+        refuse("executor.count", executor.count, f"less than {FIRST_PLACED}")
+    if executor.gpu_count > hosted:
+        refuse("executor.gpu_count", executor.gpu_count, f"at most executor.count, {hosted}")
+    if executor.max_count and executor.max_count < max(hosted, executor.min_count):
+        allowed = f"0, or at least executor.count and executor.min_count, {max(hosted, executor.min_count)}"
+        refuse("executor.max_count", executor.max_count, allowed)
+    if config.security.curve and kvs.host != "embedded":
+        refuse("security.curve", config.security.curve, "empty with an Anna, which does not support keys")
+    if kvs.path and kvs.host != "embedded":
+        refuse("kvs.path", kvs.path, f"empty unless kvs.host is embedded (it is {kvs.host})")
+
+
+def read_yaml(file: Path) -> Any:
+    """Return the content of a file: mappings, lists, texts and None.
+
+    YAML would make 83 of the text 0123, 1.1 of 1.10, 620 of 10:20 and False of no.
+
+    Raises ConfigError if it cannot be read, and for a key that is there twice.
+    """
+    import yaml
+
+    try:
+        loader = yaml.SafeLoader(file.read_bytes())  # UTF-8, or UTF-16 with a byte order mark
+        try:
+            node = loader.get_single_node()
+            return None if node is None else _content(node, loader, file)
+        finally:
+            loader.dispose()
+    except OSError as error:
+        raise ConfigError(f"{file}: cannot be read as a YAML file: {error.strerror}") from None
+    except (yaml.reader.ReaderError, UnicodeError):
+        raise ConfigError(
+            f"{file}: cannot be read as text: save it as UTF-8, without control characters"
+        ) from None
+    except yaml.MarkedYAMLError as error:
+        where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+        raise ConfigError(f"{file}: cannot be read as a YAML file: {where}{error.problem}") from None
+
+
+def _content(node: Any, loader: Any, file: Path) -> Any:
+    import yaml
+
+    if isinstance(node, yaml.ScalarNode):
+        return None if node.tag == "tag:yaml.org,2002:null" else node.value
+    if isinstance(node, yaml.SequenceNode):
+        return [_content(item, loader, file) for item in node.value]
+    lines: dict[str, int] = {}
+    for key, _ in node.value:
+        name, line = str(_content(key, loader, file)), key.start_mark.line + 1
+        if name in lines:
+            raise ConfigError(
+                f"{file}: {name} is in line {lines[name]} and again in line {line}: give it once"
+            )
+        lines[name] = line
+    loader.flatten_mapping(node)  # for `<<`, which inserts another mapping
+    return {str(_content(key, loader, file)): _content(value, loader, file) for key, value in node.value}

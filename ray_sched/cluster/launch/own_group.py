@@ -1,0 +1,136 @@
+"""`ray_sched.start`: a group that belongs to one program.
+
+Its supervisor is a process of its own, as with `ray-sched up`. So the program need not import Ray, may use
+another Ray cluster, and cannot leave the group behind, however it ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import ray_sched
+from ray_sched.cluster.launch import config_loading
+from ray_sched.config import Config
+from ray_sched.errors import ConfigError, NotRunningError
+
+if TYPE_CHECKING:
+    from ray_sched.client.client import Client
+
+
+def start(
+    config: str | os.PathLike[str] | Mapping[str, Any] | None = None,
+    *,
+    executors: int | None = None,
+    prints: bool = True,
+) -> Client:
+    """Start a group on this machine, and return its client. The group ends with the client or the program.
+
+    `client.group.url` is the address of its web page, and `client.group.host` is its own address.
+
+    Args:
+        config: [Settings](settings.md): a YAML file, or a dictionary such as `{"web.port": 0}`.
+        executors: How many executors it has. Default: one for each core, and at least 3.
+        prints: Show what functions print and log on this program's standard error.
+
+    Raises:
+        ConfigError: A setting is not allowed.
+        NotRunningError: The group did not start.
+
+    Example:
+        ```python
+        with ray_sched.start() as client:
+            assert client.submit(pow, 2, 10).result() == 1024
+        ```
+    """
+    nesting = sys.modules.get("ray_sched.runtime.nesting")
+    if nesting and nesting.is_importing():  # an executor imports the module that has started its group
+        return ray_sched.connect()
+    if sys.platform != "linux":
+        raise NotRunningError("groups run on Linux only: start one there, and use ray_sched.connect(HOST)")
+    flags = {} if executors is None else {"executor.count": ("executors", executors)}
+    # This variable names a group that exists.
+    variables = {name: value for name, value in os.environ.items() if name != "RAY_SCHED_HOST"}
+    source = config if config is None or isinstance(config, Mapping) else os.fspath(config)
+    free_host = ".".join(map(str, [127, *random.SystemRandom().sample(range(1, 255), 3)]))
+    settings = config_loading.load(source, variables, flags, Config(host=free_host))
+    if settings.security.curve or settings.ray_address:
+        raise ConfigError(
+            "start() takes neither security.curve nor ray_address: use ray-sched up and connect()"
+        )
+    group = _Group(settings, is_last=settings.group_name == free_host)
+    try:
+        # Only now, while the supervisor imports Ray.
+        from ray_sched.client.connecting import connect
+        from ray_sched.client.transport.presence import at_exit
+
+        group.wait_for("usable")
+        client = connect(settings.address, prints=prints, timeout_s=settings.start_timeout_s / 4)
+    except BaseException:
+        group.stop()
+        raise
+    client.group = group
+    at_exit(group.stop)
+    return client
+
+
+class _Group:
+    def __init__(self, config: Config, *, is_last: bool) -> None:
+        """`is_last`: no other group or program will ever have its address."""
+        from ray_sched.cluster import ray_environment  # these need Linux
+        from ray_sched.cluster.launch import running_groups, supervisor  # these need Linux
+
+        ray_environment.check_version()
+        self.host = config.host
+        self._config = config
+        self._is_last = is_last
+        self._pid = os.getpid()
+        self._log = running_groups.log_file(config.host)
+        self._supervisor, self._events = supervisor.spawn(config)
+        self._known: dict[str, Any] = {}
+        self._lock = threading.Lock()
+
+    @property
+    def url(self) -> str:
+        self.wait_for("ready")
+        return str(self._known.get("url", ""))
+
+    def wait_for(self, name: str) -> None:
+        """Wait for an event of the supervisor, which has a time limit. Raises NotRunningError."""
+        with self._lock:
+            while name not in self._known:
+                line = b"" if self._events.closed else self._events.readline()
+                event: Any = json.loads(line) if line else {"error": f"it has ended; see {self._log}"}
+                if "error" in event:
+                    raise NotRunningError(f"the group did not start: {event['error']}")
+                self._known |= event | event.get("facts", {})
+
+    def stop(self) -> None:
+        process = self._supervisor
+        if os.getpid() != self._pid or self._events.closed:
+            return
+        # The second signal kills everything at once.
+        config = self._config
+        for timeout_s in (
+            0.1 if self._is_last and not config.kvs.path else config.stop_timeout_s,
+            config.stop_timeout_s,
+        ):
+            process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(timeout_s)
+        assert process.stdin is not None
+        process.stdin.close()
+        self._events.close()
+        if self._is_last:
+            from ray_sched.journal.runtime_folder import remove_files
+
+            remove_files(config)
+        if "usable" in self._known:
+            self._log.unlink(missing_ok=True)

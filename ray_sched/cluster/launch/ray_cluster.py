@@ -1,0 +1,196 @@
+"""The Ray cluster of a group: one that is started for it, or an existing one."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import secrets
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from ray_sched.cluster import ray_environment, ray_internals
+from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch.running_groups import RAY_TIMEOUT_S
+from ray_sched.config.cores import usable_cores
+from ray_sched.errors import NotRunningError
+
+_OBJECT_STORE_BYTES: Final = 256 * 2**20
+"""Small, because only calls through the Scheduler's actor handle use Ray's object store."""
+
+_LOOPBACK: Final = "LOCALHOST"
+"""The host in the address of a Ray cluster that listens on 127.0.0.1 only. Ray replaces `127.0.0.1` and
+`localhost` with the machine's outward address, but not this spelling."""
+
+
+_helpers: list[Callable[[], None]] = []
+
+
+def start_helpers() -> None:
+    """Start Ray's processes for logs and `ray status`, which `start_local_cluster` has left out."""
+    while _helpers:
+        _helpers.pop()()
+
+
+def start_local_cluster(folder: str, show_logs: bool = False, *, helpers_later: bool = True) -> str:
+    """Start a Ray cluster of one node that listens on loopback only, and connect this process to it. It ends
+    with this process.
+
+    Return its address, `LOCALHOST:PORT`, which Ray's own commands accept, too. Raises NotRunningError.
+
+    The variables of `ray_environment.OWN_CLUSTER` must have been set before this process imported Ray. The
+    path of `folder`, for Ray's files, must be short: Unix sockets allow 107 characters. With
+    `helpers_later`, Ray's processes for logs and `ray status` wait for `start_helpers`.
+    """
+    import ray
+
+    use_token()
+    _helpers.clear()
+    try:
+        with (
+            ray_environment.variables(_files_in(folder)),
+            ray_internals.without_helpers(_helpers) if helpers_later else contextlib.nullcontext(),
+        ):
+            context = ray.init(log_to_driver=show_logs, **_local_options())
+    except Exception as error:  # Ray has no class for it
+        raise NotRunningError(f"Ray did not start: {error}") from error
+    return _reachable(context.address_info["gcs_address"])
+
+
+@contextlib.contextmanager
+def local_mode() -> Iterator[None]:
+    """Run Ray in its local mode within the block."""
+    with (
+        tempfile.TemporaryDirectory(prefix="ray_sched-", dir="/tmp", ignore_cleanup_errors=True) as folder,
+        ray_environment.variables({**ray_environment.OWN_CLUSTER, **_token_variables(), **_files_in(folder)}),
+    ):
+        import ray
+
+        with _log_handlers_kept(), warnings.catch_warnings():
+            # Ray warns that later versions have no local mode.
+            warnings.simplefilter("ignore", FutureWarning)
+            ray.init(local_mode=True, **_local_options())
+        try:
+            yield
+        finally:
+            ray.shutdown()
+
+
+def use_token() -> None:
+    """Let Ray find this user's token, in this process and in those that it starts."""
+    os.environ.update(_token_variables())
+
+
+def _token_variables() -> dict[str, str]:
+    """Create this user's token if it is missing. Return the variables with which Ray finds it.
+
+    Ray creates one, too. But before 2.60 everybody can read it, before 2.61 two programs that start at the
+    same time create different ones, and it fails without a home folder.
+    """
+    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return {}
+    try:
+        _create_token(Path.home() / ".ray" / "auth_token")
+    except (OSError, RuntimeError):
+        token = running_groups.state_folder() / "auth_token"
+        _create_token(token)
+        return {"RAY_AUTH_TOKEN_PATH": str(token)}
+    return {}
+
+
+def _create_token(path: Path) -> None:
+    """Create a token that only this user can read, unless there is one."""
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent) as draft:
+        draft.write(secrets.token_hex(32))
+        draft.flush()
+        with contextlib.suppress(FileExistsError):
+            os.link(draft.name, path)
+    path.chmod(0o600)
+
+
+def _reachable(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    return f"{_LOOPBACK}:{port}" if host in ("127.0.0.1", "localhost") else address
+
+
+def _files_in(folder: str) -> dict[str, str]:
+    # Ray makes a subfolder that everybody may read, but leaves this folder private.
+    return {"RAY_TMPDIR": folder}
+
+
+@contextlib.contextmanager
+def _log_handlers_kept() -> Iterator[None]:
+    """Restore the handlers of Ray's logger, which `ray.init(configure_logging=False)` removes."""
+    logger = logging.getLogger("ray")
+    handlers = logger.handlers[:]
+    try:
+        yield
+    finally:
+        logger.handlers[:] = handlers
+
+
+def _local_options() -> dict[str, Any]:
+    from ray_sched.cluster.names import NAMESPACE
+
+    return {
+        "address": "local",  # whatever RAY_ADDRESS says
+        "namespace": NAMESPACE,
+        "include_dashboard": False,
+        "configure_logging": False,
+        "logging_level": logging.ERROR,
+        "object_store_memory": _OBJECT_STORE_BYTES,
+        "num_cpus": usable_cores(),  # Ray ignores the CPU affinity, and starts a worker for each CPU
+    }
+
+
+def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
+    """Connect this process to the Ray cluster at `HOST:PORT`, or `auto`. Raises NotRunningError.
+
+    RAY_AUTH_MODE must be the same as on the cluster's nodes. For a cluster that `ray-sched up` started for
+    this user, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards.
+    """
+    address = _reachable(address)
+    running_groups.check_connection(address, timeout_s)
+    with contextlib.ExitStack() as token:
+        if address.startswith(_LOOPBACK) and any(
+            entry.folder and entry.ray_address == address for entry in running_groups.find_all()
+        ):
+            token.callback(ray_environment.set_variables(ray_environment.TOKEN | _token_variables()))
+        uv = {name: os.environ.get(name, value) for name, value in ray_environment.WITHOUT_UV.items()}
+        with ray_environment.variables(uv):
+            _join(address)
+        ray_internals.after_shutdown(token.pop_all().close)
+
+
+def _join(address: str) -> None:
+    import ray
+    from ray.exceptions import RayError
+
+    from ray_sched.cluster.names import NAMESPACE
+
+    try:
+        with _log_handlers_kept():
+            ray.init(
+                address=address,
+                namespace=NAMESPACE,
+                log_to_driver=False,
+                configure_logging=False,
+                logging_level=logging.ERROR,
+            )
+    except (ConnectionError, RuntimeError, RayError) as error:
+        mode = os.environ.get("RAY_AUTH_MODE", "not set")
+        raise NotRunningError(
+            f"could not join the Ray cluster at {address}: {error} (RAY_AUTH_MODE is {mode}; "
+            "it must be the same as on the cluster's nodes)"
+        ) from error
+
+
+def disconnect() -> None:
+    """Leave the cluster. One that this process started ends."""
+    import ray
+
+    ray.shutdown()

@@ -1,0 +1,226 @@
+"""The groups that run on this machine: this user has a small file for each host address with a group.
+
+A file is stale when the group's supervisor is dead. The next command that reads it removes it, and whatever
+the supervisor left behind. Containers and machines may share the folder. They leave each other's files alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import pwd
+import secrets
+import shutil
+import socket
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from ray_sched.cluster.launch import processes
+from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError
+from ray_sched.journal.runtime_folder import runtime_folder
+
+RAY_TIMEOUT_S: Final = 5.0
+"""Time that the head of a Ray cluster has to accept a connection."""
+
+
+@dataclass(frozen=True)
+class RunningGroup:
+    host: str
+    group: str
+    ray_address: str
+    """`HOST:PORT` of its Ray cluster; empty while that starts."""
+    pid: int
+    """Its supervisor's process; 0 if it has none, because it was detached in an existing Ray cluster."""
+    pid_started: int
+    """When the supervisor started, in clock ticks since boot, as process ids are reused. Without a
+    supervisor: when the group started, in Unix seconds."""
+    folder: str = ""
+    """Temporary files of the Ray cluster that was started for it."""
+    machine: str = ""
+    """Where the supervisor runs, as `processes.machine` returns it; empty: here."""
+
+    @property
+    def alive(self) -> bool:
+        """False if its supervisor is dead."""
+        if processes.was_restarted(self.machine):
+            return False
+        return not self.pid or processes.start_time(self.pid) == self.pid_started
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether it belongs to another machine or container, whose processes cannot be seen from here."""
+        return self.machine not in ("", processes.machine()) and not processes.was_restarted(self.machine)
+
+    def cluster_is_gone(self) -> bool:
+        """Return whether it has no supervisor and its Ray cluster accepts no connections."""
+        try:
+            if not self.pid:
+                check_connection(self.ray_address)
+        except NotRunningError:
+            return True
+        return False
+
+    @property
+    def mark(self) -> str:
+        """The mark of the processes that its supervisor started."""
+        return f"{self.pid}:{self.pid_started}"
+
+    def clean_up(self, grace_s: float) -> None:
+        """End the processes of its supervisor, by force after `grace_s`, and remove its temporary files."""
+        if self.pid:
+            processes.end(self.mark, grace_s)
+        if self.folder:
+            shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def check_connection(ray_address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
+    """Raise NotRunningError if nothing accepts connections at `HOST:PORT`; Ray itself would try for
+    minutes."""
+    host, _, port = ray_address.rpartition(":")
+    if host and port.isdigit():
+        try:
+            socket.create_connection((host, int(port)), timeout_s).close()
+        except OSError as error:
+            reason = error.strerror or error
+            raise NotRunningError(f"no Ray cluster answers at {ray_address}: {reason}") from None
+
+
+def state_folder() -> Path:
+    """Return the folder for the files of groups: RAY_SCHED_STATE_DIR, else ~/.local/state/ray_sched.
+
+    It is the same for all processes of a user, also for those that cron, sudo or systemd starts. Raises
+    ConfigError if RAY_SCHED_STATE_DIR cannot be used.
+    """
+    if configured := os.environ.get("RAY_SCHED_STATE_DIR"):
+        path = Path(configured)
+        with contextlib.suppress(OSError):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not os.access(path, os.W_OK | os.X_OK):
+            raise ConfigError(f"RAY_SCHED_STATE_DIR: cannot write to the folder {configured}")
+        return path
+    try:
+        path = Path(pwd.getpwuid(os.getuid()).pw_dir, ".local", "state", "ray_sched")
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except (KeyError, OSError):  # some containers run as a user without a name, or without a home folder
+        return runtime_folder("")
+    return path if os.access(path, os.W_OK) else runtime_folder("")
+
+
+def log_file(host: str) -> Path:
+    """Return the log of the group that was started last on a host."""
+    return _file(host).with_suffix(".log")
+
+
+def claim(entry: RunningGroup) -> None:
+    """Write the group's file. Raises AlreadyRunningError if a group runs or starts on this host."""
+    draft = _write_draft(entry)
+    try:
+        while True:
+            try:
+                # Fails if the file exists: of two groups that start at the same time, one wins.
+                os.link(draft, _file(entry.host))
+                return
+            except FileExistsError:
+                other = find(entry.host)
+            if other is not None and other.cluster_is_gone():
+                forget(other)
+            elif other is not None:
+                where = f"process {other.pid}" if other.pid else f"in the Ray cluster at {other.ray_address}"
+                raise AlreadyRunningError(
+                    f"a scheduler group runs on {entry.host} already ({where}); "
+                    f"stop it with: ray-sched down --host {entry.host}"
+                )
+    finally:
+        draft.unlink()
+
+
+def set_ray_address(entry: RunningGroup, ray_address: str) -> None:
+    _write_draft(dataclasses.replace(entry, ray_address=ray_address)).replace(_file(entry.host))
+
+
+def detach(entry: RunningGroup) -> RunningGroup:
+    """Write that the group runs without the process that started it, in an existing Ray cluster."""
+    detached = dataclasses.replace(entry, pid=0, pid_started=int(time.time()), machine="")
+    _write_draft(detached).replace(_file(entry.host))
+    return detached
+
+
+def forget(entry: RunningGroup) -> None:
+    """Remove the group's file, unless it belongs to another group by now."""
+    current = _read(_file(entry.host))
+    if current is not None and (current.mark == entry.mark if entry.pid else current == entry):
+        _file(entry.host).unlink(missing_ok=True)
+
+
+def find(host: str) -> RunningGroup | None:
+    """Return the group that runs or starts on a host. Cleans up after a dead supervisor, whose group goes on
+    if it is in an existing Ray cluster."""
+    for file in (_file(host), *(folder / f"{host}.json" for folder in _older_folders())):
+        if (entry := _read(file)) is not None:
+            break
+    if entry is None or entry.alive:
+        return entry
+    entry.clean_up(grace_s=0.0)
+    file.unlink(missing_ok=True)
+    return detach(entry) if entry.ray_address and not entry.folder else None
+
+
+def find_all() -> list[RunningGroup]:
+    files = [file for folder in (state_folder(), *_older_folders()) for file in folder.glob("*.json")]
+    hosts = sorted({file.stem.partition("@")[0] for file in files})
+    return [entry for host in hosts if (entry := find(host)) is not None]
+
+
+def only(group: str | None = None) -> RunningGroup:
+    """Return the group of that name, or the only one that runs. Raises NotRunningError."""
+    entries = [entry for entry in find_all() if group in (None, entry.group)]
+    if not entries:
+        which = f"no scheduler group {group!r}" if group else "no scheduler group"
+        raise NotRunningError(f"{which} of this user runs on this machine; start one with: ray-sched up")
+    if len(entries) > 1:
+        raise NotRunningError(
+            f"several scheduler groups run; name one of {', '.join(e.group for e in entries)}"
+        )
+    return entries[0]
+
+
+def _file(host: str) -> Path:
+    """Return the file of a host. If another machine uses it, this one has a file of its own."""
+    file = state_folder() / f"{host}.json"
+    entry = _read(file)
+    if entry is None or not entry.is_elsewhere:
+        return file
+    here = hashlib.sha256(processes.machine().encode()).hexdigest()[:8]
+    return file.with_name(f"{host}@{here}.json")
+
+
+def _older_folders() -> list[Path]:
+    """Return where version 0.1 has its files, depending on the environment of `ray-sched up`."""
+    if os.environ.get("RAY_SCHED_STATE_DIR"):
+        return []
+    return [path for path in (Path(f"/run/user/{os.getuid()}/ray_sched"),) if path.is_dir()]
+
+
+def _write_draft(entry: RunningGroup) -> Path:
+    draft = state_folder() / f".{entry.host}.{secrets.token_hex(8)}"  # containers have equal process ids
+    with open(os.open(draft, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
+        json.dump(dataclasses.asdict(entry), file)
+    return draft
+
+
+def _read(file: Path) -> RunningGroup | None:
+    try:
+        found = json.loads(file.read_text())
+        # Later versions may add fields.
+        names = (field.name for field in dataclasses.fields(RunningGroup))
+        return RunningGroup(**{name: found[name] for name in names if name in found})
+    except FileNotFoundError:
+        return None
+    except (ValueError, TypeError):  # it is damaged
+        file.unlink(missing_ok=True)
+        return None

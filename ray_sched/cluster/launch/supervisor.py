@@ -1,0 +1,305 @@
+"""The supervisor of a group: a process that starts Ray and the actors, waits for a signal, and stops them
+all.
+
+`spawn` runs it in a session of its own, so that Ctrl-C in a terminal reaches neither it nor
+Ray's processes. It reads the configuration from its standard input, and writes events to the pipe whose file
+descriptor is its argument.
+
+SIGTERM stops the group, a second one kills everything at once. When the process that started it dies,
+standard input ends, and that stops the group, too, unless DETACH came before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import gc
+import json
+import logging
+import os
+import pickle
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from types import FrameType
+from typing import Any, BinaryIO, Final, NoReturn
+
+from ray_sched.cluster import ray_environment
+from ray_sched.cluster.launch import processes, running_groups
+from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.config import Config
+from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
+from ray_sched.wire.sockets import refuses
+
+log = logging.getLogger(__name__)
+
+OnEvent = Callable[[Mapping[str, Any]], None]
+"""Called with `{"part": role, "facts": {...}}` for each part that is ready, then with `{"ready": host}`; with
+`{"usable": host}` as soon as calls can run; with
+`{"stopping": True}` when the stop begins; with `{"error": text}`."""
+
+INTERRUPTED: Final = 130
+FIRST_CALL_S: Final = 0.2
+"""Time for a program to connect before further processes start, and take all cores."""
+MAX_LOG_BYTES: Final = 50_000_000
+"""A larger log becomes `HOST.log.1`, and replaces the one before it."""
+DETACH: Final = b"."
+"""On standard input: the group goes on when standard input ends."""
+
+
+def exit_code(error: RaySchedError) -> int:
+    """Return 2 for a value that is not allowed, like click for a wrong option, and 1 for other errors."""
+    return 2 if isinstance(error, ConfigError) else 1
+
+
+def forget_ended(host: str) -> None:
+    """Remove the host's file if its group ended with its Ray cluster, and another cluster has that one's
+    address now."""
+    entry = running_groups.find(host)
+    if entry is None or entry.pid or entry.cluster_is_gone():
+        return
+    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
+
+    try:
+        connect(entry.ray_address)
+    except NotRunningError:  # nobody knows whether the group still runs
+        return
+    from ray_sched.cluster import names
+
+    try:
+        if entry.group not in names.roles_by_group():
+            running_groups.forget(entry)
+    finally:
+        disconnect()
+
+
+def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+    """Start a supervisor. Return its process, and its events as lines of JSON."""
+    file = running_groups.log_file(config.host)
+    file.unlink(missing_ok=True)
+    reader, writer = os.pipe()
+    # The supervisor empties the file when it gets too large, so all processes have to append.
+    with open(os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600), "wb") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "ray_sched.cluster.launch.supervisor", str(writer)],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            pass_fds=[writer],
+            env=os.environ if config.ray_address else ray_environment.for_own_cluster(os.environ),
+            start_new_session=True,
+        )
+    os.close(writer)
+    assert process.stdin is not None
+    pickle.dump(config, process.stdin)
+    process.stdin.flush()
+    return process, os.fdopen(reader, "rb")
+
+
+def start_group(config: Config, on_event: OnEvent) -> Any:
+    from ray_sched.cluster.group import Group
+    from ray_sched.cluster.launch.ray_cluster import start_helpers
+
+    def on_usable() -> None:
+        on_event({"usable": config.host})
+        gc.enable()
+        time.sleep(FIRST_CALL_S)
+        start_helpers()
+
+    return Group.start(
+        config, lambda role, facts, _: on_event({"part": role, "facts": facts}), on_usable=on_usable
+    )
+
+
+def _supervise(config: Config, on_event: OnEvent) -> int:
+    pid = os.getpid()
+    folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
+    entry = RunningGroup(
+        config.host, config.group_name, "", pid, processes.start_time(pid), folder, processes.machine()
+    )
+    os.environ[processes.MARK] = entry.mark
+    processes.adopt_orphans()
+    signals = _Signals(entry)
+    try:
+        signals.install()
+        _check_keys(config)
+        running_groups.claim(entry)
+        check_free(config)
+        return _run(config, on_event, signals, entry)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except RaySchedError as error:
+        on_event({"error": str(error)})
+        return exit_code(error)
+    except Exception as error:  # Ray's errors, for example for a runtime_env that it cannot set up
+        log.exception("the supervisor has failed")
+        reason = " ".join(str(error).strip().splitlines()[-2:])
+        on_event({"error": f"{type(error).__name__}: {reason}; see {running_groups.log_file(config.host)}"})
+        return 1
+    finally:
+        entry.clean_up(config.threads_stop_timeout_s)
+        running_groups.forget(entry)
+
+
+def _check_keys(config: Config) -> None:
+    """Raise ConfigError if the group's keys cannot be read: at once, instead of when the actors start."""
+    if config.security.curve and not config.ray_address:
+        from ray_sched.wire.curve import Keys
+
+        Keys.of_group(config.security.curve)
+        Keys.of_executor(config.security.curve)
+
+
+def _ray_servers(head: str) -> list[str]:
+    """Return the addresses at which Ray listens on this node, and that of a head that this process has
+    started."""
+    import ray
+
+    here = ray.get_runtime_context().get_node_id()
+    own = next(node for node in ray.nodes() if node["NodeID"] == here)
+    node = f"tcp://{own['NodeManagerAddress']}:{own['NodeManagerPort']}"
+    return [node, f"tcp://{head}"] if head else [node]
+
+
+def _run(config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGroup) -> int:
+    ready = False
+    with contextlib.ExitStack() as undo:
+        # An interrupted start or stop of Ray leaves processes behind.
+        with signals.deferred():
+            address = _start_ray(config, entry, undo, signals)
+        try:
+            on_event({"part": "ray", "facts": {"address": address}})
+            undo.callback(start_group(config, on_event).stop, config.stop_timeout_s)
+            ready = True  # before the event: its receiver may send a signal at once
+            on_event({"ready": config.host})
+            needed = _ray_servers(address if entry.folder else "")
+            while not signals.received:
+                # An exception that a signal handler raises within a destructor is lost. So look again.
+                time.sleep(1.0)
+                _limit_log(running_groups.log_file(config.host))
+                if any(map(refuses, needed)):
+                    undo.pop_all()  # Ray's functions would wait for the node
+                    if not entry.folder:
+                        running_groups.detach(dataclasses.replace(entry, ray_address=address))
+                    raise NotRunningError("the Ray node of this group has ended, and the group with it")
+        except KeyboardInterrupt:
+            pass
+        finally:
+            signals.interrupt = False
+        on_event({"stopping": True})
+    return 0 if ready else INTERRUPTED
+
+
+def _limit_log(log: Path) -> None:
+    """Move the content of a large log to another file. All writers keep this one open."""
+    with contextlib.suppress(OSError):
+        if log.stat().st_size > MAX_LOG_BYTES:
+            older = log.with_name(f"{log.name}.1")
+            older.unlink(missing_ok=True)
+            shutil.copy(log, older)
+            os.truncate(log, 0)
+
+
+def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, signals: _Signals) -> str:
+    """Start a Ray cluster, or connect to the configured one. Returns its address. Raises NotRunningError."""
+    from ray_sched.cluster.launch.ray_cluster import connect, disconnect, start_local_cluster
+
+    address = config.ray_address
+    if address:
+        connect(address)
+    else:
+        try:
+            address = start_local_cluster(entry.folder, show_logs=True)
+        except NotRunningError as error:
+            if signals.received:
+                raise KeyboardInterrupt from error
+            log.warning("%s; trying once more", error)
+            processes.end(entry.mark, grace_s=0.0)
+            address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
+    undo.callback(disconnect)
+    running_groups.set_ray_address(entry, address)
+    return address
+
+
+class _Signals:
+    """Handles SIGTERM and SIGINT: the first one raises KeyboardInterrupt, the second kills everything at
+    once."""
+
+    def __init__(self, entry: RunningGroup) -> None:
+        self.received = False
+        self.interrupt = True
+        """Whether the first signal raises KeyboardInterrupt; else it only sets `received`."""
+        self._entry = entry
+
+    def install(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._on_signal)
+
+    @contextlib.contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Raise KeyboardInterrupt for a signal only at the end. Replaces handlers that Ray installs
+        meanwhile."""
+        self.interrupt = False
+        try:
+            yield
+        except SystemExit:  # Ray's own handler of SIGTERM raises it
+            self.received = True
+        finally:
+            self.install()
+            self.interrupt = True
+        if self.received:
+            raise KeyboardInterrupt
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if self.received:
+            self._kill_everything()
+        self.received = True
+        if self.interrupt:
+            raise KeyboardInterrupt
+
+    def _kill_everything(self) -> NoReturn:
+        self._entry.clean_up(grace_s=0.0)
+        running_groups.forget(self._entry)
+        os._exit(INTERRUPTED)
+
+
+def _stop_with(stdin: int) -> None:
+    # Not through sys.stdin: the interpreter cannot exit while a thread holds its lock.
+    if os.read(stdin, 1) != DETACH:
+        log.info("the process that started this one is gone")
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _main() -> int:
+    gc.disable()  # until the group is usable: imports leave hardly any garbage
+    descriptor = int(sys.argv[1])
+    config: Config = pickle.load(sys.stdin.buffer)
+    logging.basicConfig(
+        level=config.log_level, format="%(asctime)s level=%(levelname)s supervisor %(message)s"
+    )
+    os.set_inheritable(descriptor, False)
+    pipe = os.fdopen(descriptor, "w")
+    threading.Thread(target=_stop_with, args=(sys.stdin.fileno(),), daemon=True).start()
+
+    def on_event(event: Mapping[str, Any]) -> None:
+        line = json.dumps(event, default=str)
+        log.info("%s", re.sub(r"token=[^\"&]*", "token=...", line))
+        with contextlib.suppress(BrokenPipeError):  # a detached group has no reader
+            pipe.write(line + "\n")
+            pipe.flush()
+
+    return _supervise(config, on_event)
+
+
+if __name__ == "__main__":
+    code = _main()
+    logging.shutdown()
+    os._exit(code)  # because Ray's functions for the end of a process wait for a node that has died

@@ -1,0 +1,157 @@
+"""The message that registers a function: its code, and what the code needs.
+
+A function that uses the program's own modules is there twice. `Value.named` refers to these modules, whose
+source files executors get (see `code/sources.py`). `Value.body` contains their code, as far as that can be
+pickled: for original executors, and for executors on which the modules cannot be imported.
+"""
+
+from __future__ import annotations
+
+import inspect
+from operator import itemgetter
+from typing import Any, Final
+
+from ray_sched import pickling
+from ray_sched.code import process_objects, sources
+from ray_sched.code.captured import Captured
+from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
+from ray_sched.code.signatures import signature_of
+from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM
+from ray_sched.errors import BadMessageError, OtherPythonError
+from ray_sched.serialization.values import PROTOCOL
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import check_name
+
+MAX_FUNCTION_BYTES: Final = 100_000_000
+MAX_WITHIN: Final = 4096
+"""Smaller archives of source files are in the function itself."""
+MAX_TWICE: Final = 1_000_000
+"""Larger functions contain the code of the program's modules only if they have to."""
+UNAVAILABLE: Final = "ray_sched_unavailable"
+"""The name of what original executors get if the code of the program's modules cannot be pickled."""
+
+
+def build_function(
+    function: Any,
+    name: str,
+    captured: Captured | None = None,
+    *,
+    expires: bool = False,
+    large: list[Piece] | None = None,
+) -> cb.Function:
+    """Return the message that registers a function, or a class as `(cls, args)`.
+
+    `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
+    of the message, if that is given. Raises BadMessageError.
+    """
+    check_name("a function", name)
+    body = _checked(function, name)
+    captured = captured or Captured(body)
+    sources.need(captured.imports)
+    program = sources.current()
+    process_objects.watch()
+    try:
+        # Protocol 5 does not copy arrays.
+        has_array = any(
+            type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.data
+        )
+        file = None if large is None else Pieces(large)
+        on_buffer = file.on_buffer if file and has_array else None
+        code, needs_modules = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file)
+        if needs_modules or captured.variables or large:
+            value = cb.Value(named=code, variables=_pickled_variables(captured, large))
+            value.data_bytes = sum(len(piece.content) for piece in large or ())
+            if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
+                value.body = _with_code(body, name)
+        else:
+            value = cb.Value(body=code)
+        signature = "" if expires else signature_of(body)
+    except OtherPythonError:
+        raise
+    except Exception as error:
+        raise BadMessageError(
+            f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
+        ) from error
+    message = cb.Function(name=name, signature=signature, expires=expires)
+    if len(program.archive) <= MAX_WITHIN:
+        value.sources = program.archive
+    else:  # a function that stays must not need one that expires
+        value.program = message.program = (PROGRAM if expires else LASTING_PROGRAM) + program.digest
+    body = value.SerializeToString(deterministic=True)
+    if (size := len(body) + value.data_bytes) > MAX_FUNCTION_BYTES:
+        raise BadMessageError(
+            f"function {name!r} and the objects that it refers to take {size / 1e6:,.0f} MB: pass large "
+            "objects as arguments, or upload them with client.share"
+        )
+    process_objects.warn(name)
+    message.body = body
+    return message
+
+
+def _checked(function: Any, name: str) -> Any:
+    """Return what executors get."""
+    if isinstance(function, tuple):
+        cls, *rest = function
+        if not isinstance(cls, type) or not callable(getattr(cls, "run", None)) or len(rest) > 1:
+            raise BadMessageError(
+                f"function {name!r}: a tuple must be (class with a `run` method, its arguments)"
+            )
+        given = rest[0] if rest else ()
+        # Original executors need a tuple here.
+        return cls, given if isinstance(given, tuple) else (given,)
+    if isinstance(function, type) and callable(getattr(function, "run", None)):
+        raise BadMessageError(
+            f"function {name!r}: register a class with a `run` method as (class, its arguments)"
+        )
+    check_callable(function, name)
+    if is_async(function) or is_generator(function):
+        raise BadMessageError(f"function {name!r}: for a generator or an async function, use client.function")
+    return function
+
+
+def check_callable(function: Any, name: str) -> None:
+    """Raise BadMessageError if the object is no function."""
+    if not callable(function):
+        raise BadMessageError(
+            f"function {name!r}: a value of type {type(function).__name__} cannot be called: give a function"
+        )
+
+
+def is_async(function: Any) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def is_generator(function: Any) -> bool:
+    return inspect.isgeneratorfunction(function)
+
+
+def _pickled_variables(captured: Captured, large: list[Piece] | None) -> list[cb.Variable]:
+    """Return the values of modules' variables.
+
+    What cannot be pickled, such as a lock, or is too large is made anew when executors import the module.
+    """
+    pickled = []
+    for (module, name), value in sorted(captured.variables.items(), key=itemgetter(0)):
+        own: list[Piece] = []
+        try:
+            body, _ = pickling.dumps_by_name(value, PROTOCOL, file=None if large is None else Pieces(own))
+        except Exception:
+            continue
+        if len(body) + sum(len(piece.content) for piece in own) <= MAX_FUNCTION_BYTES:
+            if large is not None:
+                large += own
+            pickled.append(cb.Variable(name=f"{module}:{name}", value=body))
+    return pickled
+
+
+def _with_code(body: Any, name: str) -> bytes:
+    try:
+        return pickling.dumps_with_code(body, PROTOCOL)
+    except Exception as error:
+        reason = f"function {name!r} needs an executor of ray_sched: its code cannot be pickled: {error}"
+
+    def unavailable(*args: Any, **keywords: Any) -> None:
+        raise RuntimeError(reason)
+
+    unavailable.__module__, unavailable.__name__ = "__main__", UNAVAILABLE
+    return pickling.dumps_with_code(unavailable, PROTOCOL)

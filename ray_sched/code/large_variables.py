@@ -1,0 +1,87 @@
+"""Large variables of functions travel once, however many functions refer to them.
+
+Pickle writes the content of each large array, text or bytes object as a piece of its own. Such a piece is
+stored like a function without a public name, under its hash. The function's pickle only names it.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import deque
+from typing import Any, Final, NamedTuple
+
+from ray_sched.blobs.shared_files import digest
+from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK
+from ray_sched.errors import FunctionNotFoundError
+from ray_sched.runtime import nesting
+from ray_sched.serialization import unpickling
+from ray_sched.serialization.values import PROTOCOL
+
+LARGE_BYTES: Final = 1 << 20
+LATEST_BYTES: Final = 1 << 27
+
+
+class Piece(NamedTuple):
+    name: str
+    content: bytes
+
+
+_latest: deque[Piece] = deque()
+"""To compare bytes takes a tenth of the time of their hash."""
+
+
+class Pieces:
+    """A file for a pickle. The large pieces are added to `large`."""
+
+    def __init__(self, large: list[Piece]) -> None:
+        self._large = large
+        self._pieces: list[bytes | str] = []
+        self._buffers: list[str] = []
+
+    def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        """Return whether an array of protocol 5 stays in the pickle. Executors map the others."""
+        if len(view := buffer.raw()) < LARGE_BYTES:
+            return True
+        self._large.append(_piece(view))
+        self._buffers.append(self._large[-1].name)
+        return False
+
+    def write(self, content: Any) -> None:
+        view = pickle.PickleBuffer(content).raw()
+        if len(view) < LARGE_BYTES:
+            self._pieces.append(bytes(view))
+        else:
+            self._large.append(_piece(view))
+            self._pieces.append(self._large[-1].name)
+
+    def getvalue(self) -> bytes:
+        small = [piece for piece in self._pieces if isinstance(piece, bytes)]
+        return (
+            b"".join(small)
+            if len(small) == len(self._pieces) and not self._buffers
+            else pickle.dumps(self, PROTOCOL)
+        )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _assembled, (self._pieces, self._buffers)
+
+
+def _piece(view: memoryview) -> Piece:
+    for piece in _latest.copy():
+        if len(piece.content) == len(view) and piece.content.startswith(view):
+            return piece
+    content = bytes(view)
+    piece = Piece(f"data{GENERATED_MARK}{digest(content)}", content)
+    _latest.appendleft(piece)
+    while sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
+        _latest.pop()
+    return piece
+
+
+def _assembled(pieces: list[bytes | str], buffers: list[str]) -> Any:
+    read = nesting.home and nesting.home.read_piece
+    if not read:
+        raise FunctionNotFoundError("only executors can load a function with large variables")
+    whole = b"".join(read(FUNCTIONS + piece) if isinstance(piece, str) else piece for piece in pieces)
+    contents = [memoryview(read(FUNCTIONS + name)) for name in buffers]
+    return unpickling.load(whole, [bytearray(each) if each.readonly else each for each in contents])

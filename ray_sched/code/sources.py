@@ -1,0 +1,211 @@
+"""The source files of the program's own modules, which executors import.
+
+They travel once for each content, as a function that expires: a ZIP archive with the files and a `Manifest`.
+`executor/code/program_modules.py` unpacks it.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import io
+import json
+import os
+import sys
+import sysconfig
+import threading
+import zipfile
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM
+from ray_sched.errors import BadMessageError
+from ray_sched.serialization import own_modules
+from ray_sched.wire import cloudburst_pb2 as cb
+
+MAX_OTHER_BYTES: Final = 10_000_000
+"""The files of a package that are not Python travel, too, unless they take more than this."""
+MAX_BYTES: Final = 100_000_000
+MAX_ARCHIVES: Final = 100
+
+
+MANIFEST: Final = "manifest.json"
+"""The name of the manifest in the archive. No module can have it, because a package is a folder."""
+
+
+class Manifest(NamedTuple):
+    """What executors need to know about a program."""
+
+    folder: str
+    """The working directory, to which relative paths refer."""
+    origins: dict[str, str]
+    """By top-level module: the folder from which the program imports it."""
+    path: list[str]
+    """Where the program looks for modules, without the folders of Python and its environment."""
+    python: str
+
+
+class Sources(NamedTuple):
+    digest: str
+    """The hash of the content, which is the end of the names under which the archive is stored."""
+    archive: bytes
+
+
+_PYTHON: Final = tuple(
+    {os.path.realpath(sysconfig.get_path(kind)) for kind in ("stdlib", "platstdlib", "purelib", "platlib")}
+)
+given: Sources | None = None
+"""On an executor: the files of the program whose function runs. The functions that it calls have the same."""
+_lock = threading.Lock()
+_needed: set[str] = set()
+"""Top-level modules that are not loaded yet, but that functions import when they run."""
+_latest: tuple[Any, Sources] | None = None
+_archives: dict[str, bytes] = {}
+"""By digest: the last ones, because functions that were registered with them may have to be registered
+again."""
+
+
+def version() -> tuple[Any, ...]:
+    """Return what changes when modules are loaded or loaded again. This is done for each call."""
+    return (own_modules.find(), len(_needed)) if given is None else (given.digest,)
+
+
+def current() -> Sources:
+    """Return the present source files of the program. Raises BadMessageError if they are too large."""
+    global _latest
+    if given is not None:
+        _archives[given.digest] = given.archive
+        return given
+    with _lock:
+        try:
+            folder = os.getcwd()
+        except FileNotFoundError:  # it was removed
+            folder = ""
+        known = *version(), folder
+        if _latest is None or _latest[0] != known:
+            _latest = known, _collect(folder)
+            _archives[_latest[1].digest] = _latest[1].archive
+            if len(_archives) > MAX_ARCHIVES:
+                del _archives[next(iter(_archives))]
+        return _latest[1]
+
+
+def message_of(name: str) -> cb.Function:
+    """Return the message that stores an archive which `current` has returned."""
+    archive = cb.Value(body=_archives[digest_in(name)], type=cb.BYTES).SerializeToString()
+    return cb.Function(name=name, body=archive, expires=not name.startswith(LASTING_PROGRAM))
+
+
+def digest_in(name: str) -> str:
+    """Return the digest in the name of an archive."""
+    return name.rpartition(GENERATED_MARK)[2]
+
+
+def need(names: Iterable[str]) -> None:
+    """Note that a function imports these modules when it runs."""
+    for name in names:
+        top = name.partition(".")[0]
+        if top not in _needed and top not in sys.modules and _missing_place(top) is not None:
+            _needed.add(top)
+
+
+def _place_of(top: str) -> Path | None:
+    """Return the place of one of the program's modules; None if there is none, or if it is installed."""
+    if (module := sys.modules.get(top)) is None:
+        return _missing_place(top)
+    return own_modules.place_of(module) if own_modules.is_own(top) else None
+
+
+def _missing_place(top: str) -> Path | None:
+    """As `_place_of`, for a module that is not loaded."""
+    try:
+        spec = importlib.util.find_spec(top)
+    except (ImportError, ValueError):
+        return None
+    if spec is None or spec.origin in ("built-in", "frozen"):
+        return None
+    folders = [*(spec.submodule_search_locations or ())]
+    place = Path(folders[0] if folders else spec.origin or "")
+    return None if own_modules.is_installed(place) else place
+
+
+def _collect(folder: str) -> Sources:
+    files: dict[str, Path] = {}
+    origins: dict[str, str] = {}
+    main = getattr(sys.modules["__main__"], "__file__", None)
+    left = {*own_modules.tops(), *_needed, *(_imports(Path(main)) if main else ())}
+    while left:
+        top = left.pop()
+        place = _place_of(top)
+        if top in origins or place is None:
+            continue
+        origins[top] = str(place.parent)
+        found = {f"{place.name}/{file.relative_to(place).as_posix()}": file for file in _files_of(place)}
+        files.update(found if place.is_dir() else {place.name: place})
+        for file in found.values():
+            left.update(_imports(file))
+    python = "{}.{}".format(*sys.version_info)
+    manifest = Manifest(folder, dict(sorted(origins.items())), [*_own_path()], python)
+    return _pack(manifest, files)
+
+
+def _files_of(place: Path) -> list[Path]:
+    if not place.is_dir():
+        return [place]
+    files = own_modules.files_in(place)
+    others = [file for file in files if file.suffix != ".py"]
+    if sum(file.stat().st_size for file in others) > MAX_OTHER_BYTES:
+        return [file for file in files if file.suffix == ".py"]
+    return files
+
+
+def _imports(file: Path) -> frozenset[str]:
+    """Return the top-level modules that a source file imports, anywhere in it."""
+    try:
+        status = file.stat()
+        return _imports_of(file, status.st_mtime_ns, status.st_size) if file.suffix == ".py" else frozenset()
+    except OSError:
+        return frozenset()
+
+
+@lru_cache(maxsize=10_000)
+def _imports_of(file: Path, changed_ns: int, size: int) -> frozenset[str]:
+    try:
+        tree = ast.parse(file.read_bytes())
+    except (SyntaxError, ValueError):  # it cannot be imported
+        return frozenset()
+    return frozenset(name.partition(".")[0] for name in _imported(tree))
+
+
+def _imported(tree: ast.AST) -> Iterator[str]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
+            yield node.module
+
+
+def _own_path() -> Iterator[str]:
+    for entry in dict.fromkeys(os.path.abspath(entry) for entry in sys.path):
+        if os.path.isdir(entry) and not os.path.realpath(entry).startswith(_PYTHON):
+            yield entry
+
+
+def _pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
+    buffer, digest = io.BytesIO(), hashlib.sha256()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        for name, content in [
+            (MANIFEST, json.dumps(manifest._asdict()).encode()),
+            *((name, files[name].read_bytes()) for name in sorted(files)),
+        ]:
+            digest.update(b"%d %d " % (len(name), len(content)) + name.encode() + content)
+            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED, 1)
+            if buffer.tell() > MAX_BYTES:
+                raise BadMessageError(
+                    f"the program's own modules take more than {MAX_BYTES / 1e6:,.0f} MB: install large "
+                    "packages where the executors run"
+                )
+    return Sources(digest.hexdigest()[:16], buffer.getvalue())

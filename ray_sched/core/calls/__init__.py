@@ -1,0 +1,1 @@
+"""What happens to a call between its acceptance and its result."""

@@ -1,0 +1,1 @@
+"""Which functions and DAGs exist, and how other actors and schedulers learn of them."""

@@ -1,0 +1,35 @@
+"""What schedulers send each other: the names of their DAGs, and where functions are pinned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from ray_sched.core.placement.executor import Address
+from ray_sched.wire import internal_pb2
+
+
+def status_message(
+    dags: Mapping[str, Iterable[str]], locations: Iterable[tuple[str, Address]], threads: int
+) -> internal_pb2.SchedulerStatus:
+    """`dags` has the functions of each DAG. Original schedulers know the ports of so many `threads`.
+
+    Such a scheduler ends at the call of a DAG with a function that it cannot place. So it does not get these.
+    """
+    message = internal_pb2.SchedulerStatus()
+    for function, (ip, tid) in sorted(locations):
+        places = message.function_locations if tid < threads else message.more_locations
+        places.add(name=function, ip=ip, tid=tid)
+    placed = {place.name for place in message.function_locations}
+    for name in sorted(dags):
+        (message.dags if placed.issuperset(dags[name]) else message.more_dags).append(name)
+    return message
+
+
+def dags_in(message: internal_pb2.SchedulerStatus) -> list[str]:
+    return [*message.dags, *message.more_dags]
+
+
+def locations_in(message: internal_pb2.SchedulerStatus) -> list[tuple[str, Address]]:
+    """Entries without a name or an address are left out."""
+    places = [*message.function_locations, *message.more_locations]
+    return [(place.name, (place.ip, place.tid)) for place in places if place.name and place.ip]

@@ -1,0 +1,175 @@
+"""The functions and DAGs that exist.
+
+The name of a DAG is reserved while the DAG is being created. So if two clients create a DAG of the same name,
+one of them succeeds, and a failed creation leaves nothing behind. It is also reserved while the DAG is being
+deleted, so that the deletion cannot destroy a new DAG of that name.
+
+Own DAGs were created here, and have a number of replicas. Learned DAGs were created by another scheduler,
+which pins their functions.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Callable
+from typing import Final
+
+from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
+from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import shared_pb2
+from ray_sched.wire.codec import parse
+
+FUNCTIONS: Final = "funcs/"
+"""The beginning of the keys at which functions are stored."""
+EXPIRES_S: Final = 86_400
+"""Unused functions and DAGs expire after this time, if their names were generated."""
+GENERATED_MARK: Final = "~"
+"""Separates a readable name from a hash in the names that clients generate for functions and DAGs."""
+PROGRAM: Final = f"program{GENERATED_MARK}"
+"""The beginning of the names under which the source files of programs are stored like functions..."""
+LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
+"""...and of those that functions with a public name need, which do not expire."""
+
+
+KINDS: Final = "ray_sched/kinds"
+"""The key of a `StringSet` with "KIND NAME" for each function that was registered with a kind of executor."""
+
+
+def kinds_in(stored: bytes | None) -> dict[str, str]:
+    """Return the kinds by function in the value of `KINDS`. Raises BadMessageError."""
+    entries = parse(shared_pb2.StringSet, stored or b"").keys
+    return {name: kind for kind, _, name in (entry.partition(" ") for entry in entries)}
+
+
+SEVERAL: Final = f"{GENERATED_MARK}several"
+"""After a function's name in a call: the first argument has the arguments of several calls of
+`Client.map`."""
+
+
+def is_private(function: str) -> bool:
+    """Return whether a function has no public name, so that its callers have its modules."""
+    return GENERATED_MARK in function.removesuffix(SEVERAL)
+
+
+def arguments_of(dag: str) -> str:
+    """Return the name of the function that gets the arguments of a DAG which was written in Python."""
+    return f"{dag}/arguments{GENERATED_MARK}"
+
+
+def check_new_name(what: str, name: str) -> None:
+    """Raise BadMessageError for control characters and line ends, which break tables, logs and URLs."""
+    if bad := [character for character in name if unicodedata.category(character) in ("Cc", "Zl", "Zp")]:
+        raise BadMessageError(
+            f"{what} cannot have the name {name[:100]!r}: the character {bad[0]!r} is not allowed in it"
+        )
+
+
+class Registry:
+    def __init__(self, limits: Limits = LIMITS) -> None:
+        self._limits = limits
+        self._functions: set[str] = set()
+        self._dags: dict[str, cb.Dag] = {}
+        self._replicas: dict[str, int] = {}
+        self._creating: set[str] = set()
+        self._deleting: set[str] = set()
+
+    def counts(self) -> tuple[int, int]:
+        """Return the numbers of functions and DAGs."""
+        return len(self._functions), len(self._dags)
+
+    # --- functions ---
+
+    def check_room_for_function(self, name: str) -> None:
+        """Raise NoResourcesError if the function is new and the limit of functions is reached."""
+        if len(self._functions) >= self._limits.functions and name not in self._functions:
+            raise NoResourcesError(
+                f"{self._limits.functions} functions are registered, which is the limit "
+                "(scheduler.max_functions)"
+            )
+
+    def add_function(self, name: str) -> None:
+        """Remember a function, unless the limit is reached. Others are looked up in the store when needed."""
+        if len(self._functions) < self._limits.functions:
+            self._functions.add(name)
+
+    def functions(self, prefix: str = "") -> list[str]:
+        return sorted(name for name in self._functions if name.startswith(prefix))
+
+    def has_function(self, name: str) -> bool:
+        return name in self._functions
+
+    # --- DAGs ---
+
+    def begin_create(
+        self, dag: cb.Dag, is_registered: Callable[[str], bool] | None = None, *, replace: bool = False
+    ) -> bool:
+        """Reserve the name of a new DAG until `commit` or `abort`. With `replace`, a DAG of that name may
+        exist, and continues to until `commit`. Return whether it does."""
+        exists = dag.name in self._dags
+        if (exists and not replace) or dag.name in self._creating:
+            raise DagExistsError(f"DAG {dag.name!r} exists already: delete it first, or choose another name")
+        if dag.name in self._deleting:
+            raise DagExistsError(f"DAG {dag.name!r} is being deleted: try again")
+        validate_dag(dag, is_registered or self.has_function, self._limits)
+        if not exists and len(self._dags) + len(self._creating) >= self._limits.dags:
+            raise NoResourcesError(
+                f"{self._limits.dags} DAGs exist, which is the limit: delete one (scheduler.max_dags)"
+            )
+        self._creating.add(dag.name)
+        return exists
+
+    def commit(self, dag: cb.Dag, replicas: int = 0) -> None:
+        """Add the DAG: with replicas as an own one, otherwise as a learned one."""
+        self._creating.discard(dag.name)
+        self._dags[dag.name] = dag
+        if replicas:
+            self._replicas[dag.name] = replicas
+
+    def abort(self, name: str) -> None:
+        self._creating.discard(name)
+
+    def begin_delete(self, name: str) -> None:
+        """Reserve the name of an existing DAG until `end_delete`. Raises NoSuchDagError."""
+        self.dag(name)
+        if name in self._deleting:
+            raise NoSuchDagError(f"no DAG {name!r} exists: another client is deleting it")
+        self._deleting.add(name)
+
+    def remove(self, name: str) -> None:
+        """Remove a DAG. If it is being deleted, its name stays reserved. Raises NoSuchDagError."""
+        self.dag(name)
+        del self._dags[name]
+        self._replicas.pop(name, None)
+
+    def end_delete(self, name: str) -> None:
+        """Free the name, whether the DAG was deleted or not."""
+        self._deleting.discard(name)
+
+    def is_own(self, name: str) -> bool:
+        return name in self._replicas
+
+    def own_dags(self) -> dict[str, tuple[cb.Dag, int]]:
+        """Return the own DAGs with their replicas, except those that are being deleted."""
+        return {
+            name: (self._dags[name], replicas)
+            for name, replicas in self._replicas.items()
+            if name not in self._deleting
+        }
+
+    def changing_dags(self) -> list[str]:
+        """Return the DAGs whose creation or deletion can still succeed or fail."""
+        return sorted({*self._creating, *self._deleting.intersection(self._dags)})
+
+    def dag(self, name: str) -> cb.Dag:
+        dag = self._dags.get(name)
+        if dag is None:
+            raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
+        return dag
+
+    def has_dag(self, name: str) -> bool:
+        return name in self._dags
+
+    def dags(self) -> dict[str, cb.Dag]:
+        """Return all DAGs by name. Read-only."""
+        return self._dags

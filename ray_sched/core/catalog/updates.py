@@ -1,0 +1,92 @@
+"""How the Scheduler sends the Ingress the DAGs that exist and the times at which functions were registered.
+
+The times are only in snapshots: usually, the Ingress learns from the reply to a registration that it has
+succeeded.
+The Policy gets a list of all DAGs from time to time, and other schedulers get their names from Gossip.
+
+A `Publisher` numbers its updates. A `Subscriber` applies them in order, and asks for a snapshot if one is
+missing. Each Scheduler process has a random `epoch`, which reveals a restart.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+
+from ray_sched.core.pins.events import Pin
+
+
+@dataclass(frozen=True)
+class Update:
+    """The changes since the last update, or everything in a snapshot."""
+
+    epoch: int
+    number: int
+    is_snapshot: bool = False
+    dags: dict[str, bytes | None] = field(default_factory=dict)
+    """Serialized `Dag`s by name; None for a deleted one."""
+    functions: dict[str, int] = field(default_factory=dict)
+    """In a snapshot: when functions were last registered, in microseconds of Unix time."""
+    pins: tuple[Pin, ...] = ()
+    """The functions of a new DAG, whose executors may not have reported them yet."""
+    kinds: dict[str, str] = field(default_factory=dict)
+    """All functions that were registered with a kind of executor, and that kind."""
+
+
+class Publisher:
+    def __init__(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._number = 0
+        self._dags: dict[str, bytes] = {}
+        self._functions: dict[str, int] = {}
+        self._changes: dict[str, bytes | None] = {}
+        self.kinds: dict[str, str] = {}
+        """As `Update.kinds`. It is replaced, and never changed."""
+
+    def set_dag(self, name: str, dag: bytes | None) -> None:
+        """Add or replace a serialized DAG, or delete it with None."""
+        self._changes[name] = dag
+        if dag is None:
+            self._dags.pop(name, None)
+        else:
+            self._dags[name] = dag
+
+    def set_function(self, name: str, registered_us: int) -> None:
+        """Set when a function was registered. The time always increases, even if the clock was set back."""
+        self._functions[name] = max(registered_us, self._functions.get(name, 0) + 1)
+
+    def next_update(self, pins: tuple[Pin, ...] = ()) -> Update:
+        self._number += 1
+        changes, self._changes = self._changes, {}
+        return Update(self._epoch, self._number, False, changes, pins=pins, kinds=self.kinds)
+
+    def snapshot(self) -> Update:
+        """Return everything. The next update continues from it."""
+        return Update(self._epoch, self._number, True, {**self._dags}, {**self._functions}, kinds=self.kinds)
+
+
+class UpdateOutcome(enum.Enum):
+    APPLIED = "applied"
+    """The update is the next one, or a new snapshot."""
+    OLD = "old"
+    """The update was applied before."""
+    GAP = "gap"
+    """An earlier update is missing, so a snapshot is needed."""
+
+
+class Subscriber:
+    def __init__(self) -> None:
+        self._epoch = 0
+        self._number = -1
+
+    def take(self, update: Update) -> UpdateOutcome:
+        """Return whether to apply the update. `APPLIED` is expected to be followed."""
+        if update.is_snapshot:
+            if update.epoch == self._epoch and update.number < self._number:
+                return UpdateOutcome.OLD
+        elif update.epoch != self._epoch or update.number > self._number + 1:
+            return UpdateOutcome.GAP
+        elif update.number <= self._number:
+            return UpdateOutcome.OLD
+        self._epoch, self._number = update.epoch, update.number
+        return UpdateOutcome.APPLIED

@@ -1,0 +1,1 @@
+"""Pins: which executors keep the functions of DAGs loaded."""

@@ -1,0 +1,82 @@
+"""Pins: functions of DAGs that are loaded on executors. What `Pinning` is asked for, and the effects it
+returns."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ray_sched.core.placement.executor import Address
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
+
+
+class PinRequest(NamedTuple):
+    function: str
+    kind: str = kinds.CPU
+    batching: bool = False
+    colocated: bool = False
+
+
+class Pin(NamedTuple):
+    dag: str
+    function: str
+    address: Address
+
+
+# --- effects ---
+
+
+class SendPin(NamedTuple):
+    address: Address
+    function: str
+    batching: bool
+    request: str = ""
+    """Id of the request that creates the DAG, for executors of ours."""
+
+
+class SendUnpin(NamedTuple):
+    address: Address
+    function: str
+
+
+class Forget(NamedTuple):
+    """The executor does not have a function that it was sent."""
+
+    address: Address
+    function: str
+
+
+class PinsDone(NamedTuple):
+    """The creation of a DAG ended: all of its functions are pinned, or none, for the given reason."""
+
+    transaction: int
+    dag: str
+    pins: tuple[Pin, ...]
+    reason: str = ""
+
+
+Effect = SendPin | SendUnpin | Forget | PinsDone
+
+
+def pin_requests(dag: cb.Dag, replicas: int) -> list[PinRequest]:
+    colocated = set(dag.colocated)
+    return [
+        PinRequest(function.name, kinds.of_function(function), function.batching, function.name in colocated)
+        for function in dag.functions
+        for _ in range(replicas)
+    ]
+
+
+def parse_answer_name(name: str) -> tuple[Address | None, str]:
+    """Read `ip:tid/function`, by which our executors name themselves in answers; (None, "") for anything
+    else."""
+    executor, slash, function = name.partition("/")
+    ip, colon, tid = executor.rpartition(":")
+    if not (slash and colon and ip and tid.isascii() and tid.isdigit()):
+        return None, ""
+    return (ip, int(tid)), function
+
+
+def answer_name(address: Address, function: str) -> str:
+    """Return the name that `parse_answer_name` reads."""
+    return f"{address[0]}:{address[1]}/{function}"

@@ -1,0 +1,406 @@
+"""Pins the functions of DAGs on executors: all functions of a new DAG, or none.
+
+What happens to a pin that is
+
+- refused: its executor rejects it, or does not answer in time. Another executor gets the
+  pin (`_replace`), each one once. If none is left (`_place`), a new DAG waits while executors may start, else
+  it is given up with all of its pins; an existing DAG tries again after `RETRY_S`.
+- lost: its executor is gone, or restarted without the function. It is replaced in the same way, as long as
+  its DAG exists. Lost pins get free executors before new DAGs do.
+- accepted too late: the executor is told to unpin it (`pin_leftovers`).
+
+Our executors name themselves and the function when they answer a pin. The original ones do not, but they
+send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
+rejected as functions are missing in statuses, it was those. Answers and statuses can overtake each other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+from ray_sched.core.pins.events import Effect, Pin, PinRequest, PinsDone, parse_answer_name
+from ray_sched.core.pins.leftovers import Leftovers
+from ray_sched.core.pins.placement import Placement
+from ray_sched.core.pins.states import (
+    CANCELLED,
+    ENDED,
+    HELD,
+    LEAVING,
+    LEFT_OVER,
+    LOST,
+    NEEDED,
+    PLACED,
+    SENT,
+    WANTED,
+    Creation,
+    PinTable,
+    TrackedPin,
+)
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
+from ray_sched.core.placement.scaling import Needed, ToAdd
+from ray_sched.core.policies import Rng
+from ray_sched.core.stats.history import REQUEST, Ring, serving
+
+REPAIR_DELAY_S: Final = 0.05
+"""When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
+RETRY_S: Final = 1.0
+RETURN_S: Final = 5.0
+"""How long pins that find no executor wait for one that Ray restarts."""
+
+
+class Pinning:
+    """Takes events and returns effects. The table of executors has to get each event first. A status may
+    be older than an unpin for `settle_s`."""
+
+    def __init__(
+        self,
+        executors: ExecutorTable,
+        rng: Rng,
+        *,
+        functions_per_executor: int,
+        pin_timeout_s: float,
+        settle_s: float,
+        remembered: int = 1000,
+    ) -> None:
+        self.history = Ring(remembered)
+        self.late_answers = 0
+        self._executors = executors
+        self._capacity = functions_per_executor
+        self._pin_timeout_s = pin_timeout_s
+        self._pins = PinTable(self.history)
+        self._placement = Placement(self._pins, executors, rng, functions_per_executor)
+        self._leftovers = Leftovers(self._pins, executors, self._placement, settle_s)
+        self._rejections = 0
+        """Answers without a name that reject a pin, and whose pin is not known yet."""
+        self._creations: dict[str, Creation] = {}
+        self._transactions = 0
+        self._changed_at: dict[str, float] = {}
+        """When DAGs were created or deleted, since the last list of all DAGs."""
+        self._listed_at = float("-inf")
+        self._knows_dags = True
+        self.to_add = ToAdd()
+        """As `Dispatcher.to_add`."""
+        self._returning: dict[Address, float] = {}
+        """Executors that Ray restarts, and until when pins wait for them."""
+        self._last_tick: float | None = None
+
+    def held(self) -> list[Pin]:
+        return [pin.value() for pin in self._pins.of(HELD) if pin.creation is None]
+
+    def placed(self) -> list[Pin]:
+        """Return the pins that take room on their executors."""
+        return [pin.value() for pin in self._pins.of(*PLACED)]
+
+    def missing(self) -> dict[str, list[str]]:
+        """Return the functions that existing DAGs lack, by DAG."""
+        missing: dict[str, list[str]] = {}
+        for pin in self._pins.of(WANTED, SENT):
+            if pin.creation is None:
+                missing.setdefault(pin.dag, []).append(pin.function)
+        return missing
+
+    def needed(self) -> Needed:
+        """Return how many executors of each kind the pins need. Where an executor holds any number
+        of functions, only new DAGs need one: calls of the others can run anywhere."""
+        number: Counter[str] = Counter()
+        for dag in self._pins.dags() if self._capacity else self._creations:
+            for pin in self._pins.of(dag):
+                number[pin.request.kind] += 1
+        if not self._capacity:
+            return dict.fromkeys(number, 1)
+        for executor in self._executors.executors.values():
+            if number[executor.kind] and executor.functions and not self._pins.of(executor.address):
+                number[executor.kind] += self._capacity  # another scheduler's functions fill it
+        return {kind: -(-pins // self._capacity) for kind, pins in number.items()}
+
+    def holders(self) -> set[Address]:
+        """Return the executors whose pins would be lost if they left."""
+        return {pin.address for pin in self._pins.of(*PLACED)} if self._capacity else set()
+
+    # --- DAGs ---
+
+    def create(self, dag: str, requests: list[PinRequest], now: float) -> tuple[int, list[Effect]]:
+        """Start to pin a DAG's functions; returns the number of the transaction that `PinsDone` will name."""
+        self._release(dag, now)
+        self._transactions += 1
+        creation = self._creations[dag] = Creation(self._transactions, REQUEST.get())
+        for request in requests:
+            self._pins.add(TrackedPin(dag, request, creation))
+        return creation.transaction, self._advance(now)
+
+    def waits_for_room(self, transaction: int) -> bool:
+        """Return whether a creation waits for executors that may start."""
+        dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
+        pins = [pin for dag in dags for pin in self._pins.of(dag)]
+        return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
+
+    def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
+        """Give up a creation that nobody waits for any more."""
+        for dag in [dag for dag, creation in self._creations.items() if creation.transaction == transaction]:
+            self._fail(dag, reason, now)
+        return self._advance(now)
+
+    def release(self, dag: str, now: float) -> list[Effect]:
+        """The DAG was deleted: unpin its functions where no other DAG has them."""
+        self._release(dag, now)
+        return self._advance(now)
+
+    def recall(self, sent: Iterable[tuple[Address, str]], now: float) -> None:
+        """Begin after a restart with the functions that executors were sent before it, and wait for
+        `reconcile`."""
+        self._knows_dags = False
+        for address, function in sent:
+            self._pins.add_lost(address, function, now)
+
+    def reconcile(
+        self, dags: dict[str, list[PinRequest]], creating: Iterable[str], as_of: float, now: float
+    ) -> list[Effect]:
+        """Correct the pins by a list of all DAGs, which makes up for lost messages. What changed after
+        `as_of` is left alone."""
+        if as_of < self._listed_at:
+            return []
+        self._listed_at = as_of
+        self._changed_at = {dag: at for dag, at in self._changed_at.items() if at >= as_of}
+        changing = {*creating, *self._changed_at}
+        for dag in self._pins.dags():
+            if dag not in dags and dag not in changing:
+                self._release(dag, now)
+        for dag, requests in dags.items():
+            if dag not in changing and not self._pins.of(dag):
+                self._adopt(dag, requests, now)
+        self._knows_dags = True
+        self._leftovers.review(now)
+        return self._advance(now)
+
+    def _adopt(self, dag: str, requests: list[PinRequest], now: float) -> None:
+        """Add an existing DAG. It keeps the functions that executors report; the others are pinned."""
+        for request in requests:
+            pin = TrackedPin(dag, request, due=now + RETRY_S)
+            self._pins.add(pin)
+            for executor in self._executors.functions.get(request.function, ()):
+                if self._leftovers.keep(pin, executor.address, now):
+                    break
+
+    def _release(self, dag: str, now: float) -> None:
+        self._changed_at[dag] = now
+        if dag in self._creations:
+            self._fail(dag, f"DAG {dag!r} was deleted", now)
+        for pin in self._pins.of(dag):
+            self._end(pin, now)
+
+    # --- what executors and Ray answer ---
+
+    def on_answer(self, success: bool, name: str, now: float) -> list[Effect]:
+        """An executor answered a pin. `name` is `ip:tid/function` if it names itself."""
+        address, function = parse_answer_name(name)
+        if address is None:
+            self._rejections += not success
+            return self._advance(now)
+        if address in self._executors.executors:
+            self._pins.named.add(address)
+        awaited = [pin for pin in self._pins.of(SENT, CANCELLED) if pin.address == address]
+        pin = next((pin for pin in awaited if pin.function == function), None)
+        if pin is not None:
+            for other in awaited:
+                if other.state is SENT:  # executors load one function after the other
+                    other.due = now + self._pin_timeout_s
+        if pin is None:
+            self.late_answers += 1
+            if success:
+                self._leftovers.on_accepted(address, function, now)
+        elif success:
+            self._accepted(pin, now)
+        else:
+            pin.rejected = True
+            self._replace(pin, now)
+            self._pins.move(pin, ENDED, now, "rejected it")
+        return self._advance(now)
+
+    def _await_statuses(self) -> list[TrackedPin]:
+        """Return the pins in flight that a status decides."""
+        return [pin for pin in self._pins.of(SENT, CANCELLED) if not self._pins.is_ours(pin.address)]
+
+    def _accepted(self, pin: TrackedPin, now: float) -> None:
+        if pin.state is CANCELLED:
+            self._leftovers.unpin(pin, now)
+        else:
+            if self._pins.is_ours(pin.address):  # else a status has named the function
+                self._executors.pinned(pin.address, pin.function, now, named=True)
+            self._pins.move(pin, HELD, now, "accepted it")
+
+    def _find_rejected(self, now: float) -> None:
+        missing = [pin for pin in self._await_statuses() if pin.missing]
+        if len(missing) <= self._rejections:
+            self._rejections -= len(missing)
+            for pin in missing:
+                pin.rejected = True
+                self._replace(pin, now)
+                self._leftovers.lose(pin, now, "rejected it")  # or another one did, and this one accepts
+
+    # --- what happens to executors ---
+
+    def on_status(self, address: Address, functions: tuple[str, ...], now: float) -> list[Effect]:
+        self._returning.pop(address, None)
+        # The table keeps a function for a while if the status may be older than the pin.
+        known = self._executors.executors[address].functions
+        awaited = self._await_statuses()
+        for pin in self._pins.of(address):
+            if pin.function in functions:
+                pin.reported = True
+                if pin in awaited:
+                    self._accepted(pin, now)
+                elif pin.state is LOST and self._knows_dags:
+                    self._leftovers.on_reported(pin, now)
+            elif pin in awaited:
+                pin.missing = True
+            elif pin.state in LEFT_OVER or (pin.state is HELD and pin.function not in known):
+                self._replace(pin, now)
+                self._leftovers.on_not_reported(pin, now)
+        return self._advance(now)
+
+    def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
+        """An executor left, died, or is silent. `returns`: Ray restarts it."""
+        if returns:
+            self._returning[address] = now + RETURN_S
+        self._pins.named.discard(address)
+        for pin in self._pins.of(address):
+            pin.reported = False
+            self._replace(pin, now)
+            if pin.state not in (LOST, ENDED):
+                self._leftovers.lose(pin, now, "is gone")
+        return self._advance(now)
+
+    def on_actor(self, address: Address) -> None:
+        """An executor is an actor of Ray, so it is one of ours."""
+        self._pins.actors.add(address)
+
+    def on_actor_gone(self, address: Address) -> None:
+        self._pins.actors.discard(address)
+
+    # --- time ---
+
+    def tick(self, now: float) -> list[Effect]:
+        """Give up what is overdue, and try lost pins again."""
+        self._returning = {address: until for address, until in self._returning.items() if now < until}
+        gap_s = 0.0 if self._last_tick is None else now - self._last_tick
+        self._last_tick = now
+        for pin in self._pins.of(SENT, CANCELLED, LEAVING):
+            if gap_s > MAX_PAUSE_S:  # this process stood still, and answers may be waiting for it
+                pin.due += gap_s
+            elif now >= pin.due and pin.state is not ENDED:  # the one before may have ended it
+                self._overdue(pin, now)
+        return self._advance(now)
+
+    def _overdue(self, pin: TrackedPin, now: float) -> None:
+        pin.rejected |= pin.state is SENT
+        self._replace(pin, now)
+        if pin.state is LEAVING:
+            self._leftovers.lose(pin, now)
+            self._executors.assume_free(pin.address)
+        else:
+            self._pins.named.discard(pin.address)  # another one may have given its name
+            if pin.state is SENT:
+                self._pins.move(pin, CANCELLED, now, "did not answer in time")
+            self._leftovers.lose(pin, now)
+
+    # --- from one executor to the next ---
+
+    def _replace(self, pin: TrackedPin, now: float) -> None:
+        """If a DAG needs the pin, which its executor refuses or has lost, add one for another executor."""
+        if pin.state not in NEEDED:
+            return
+        if pin.state is not HELD or pin.creation:
+            self._pins.add(replace(pin, due=now))
+        else:
+            self._pins.add(TrackedPin(pin.dag, pin.request, due=now + REPAIR_DELAY_S))
+
+    def _advance(self, now: float) -> list[Effect]:
+        """Place pins, and end creations; returns the effects of the whole event. Lost pins come first, then
+        those that may need an executor for themselves."""
+        self._find_rejected(now)
+        if self._knows_dags:
+            too_large = {dag for dag in self._creations if not self._may_begin(dag)}
+            order = sorted(
+                self._pins.of(WANTED), key=lambda pin: (pin.creation is not None, not pin.request.batching)
+            )
+            for pin in order:
+                if pin.state is WANTED and now >= pin.due and pin.dag not in too_large:
+                    with serving(pin.creation.request if pin.creation else ""):
+                        self._place(pin, now)
+            for dag in [*self._creations]:
+                if all(pin.state is HELD for pin in self._pins.of(dag)):
+                    self._finish(dag, now)
+        return self._pins.take_effects()
+
+    def _may_begin(self, dag: str) -> bool:
+        """Return False while a new DAG has to wait until executors have started for all of its pins. Two DAGs
+        that take a part each would wait for each other."""
+        pins = self._pins.of(dag)
+        if not self._capacity or any(pin.state is not WANTED for pin in pins):
+            return True
+        by_kind = {pin.request.kind: pin for pin in pins}.values()
+        lacking = [p for p in by_kind if not (self._placement.has_room_for_all(p) or self._may_come_free(p))]
+        return not lacking or any(self.to_add[pin.request.kind] for pin in lacking)
+
+    def _place(self, pin: TrackedPin, now: float) -> None:
+        """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
+        executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
+        if executor is not None:
+            if not self._await_statuses():
+                self._rejections = 0
+            pin.tried |= {executor.address}
+            before = sum(other.state is SENT for other in self._pins.of(executor.address))
+            pin.due = now + self._pin_timeout_s * (before + 1)  # it loads one after the other
+            self._pins.move(pin, SENT, now, "is asked", executor.address)
+        elif self._may_come_free(pin):
+            return
+        elif pin.creation and (pin.rejected or self.to_add[pin.request.kind]):
+            self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
+        else:
+            # A new DAG looks again at each event: an executor may have started.
+            due = now if pin.creation else now + RETRY_S
+            pin.tried, pin.rejected, pin.due = frozenset(), False, due
+
+    def _may_come_free(self, pin: TrackedPin) -> bool:
+        return (
+            self._placement.may_come_free(pin)
+            or not pin.tried.issuperset(self._returning)
+            or (not self._capacity and bool(self._await_statuses()))  # it may turn out to be ours
+        )
+
+    def _owed(self, kind: str) -> int:
+        lost = [pin for pin in self._pins.of(WANTED) if not pin.creation and pin.request.kind == kind]
+        return len(lost) if self._capacity else 0
+
+    # --- how it ends ---
+
+    def _finish(self, dag: str, now: float) -> None:
+        pins = self._pins.of(dag)
+        self._trace(dag, pins, now, "all {} pins of DAG {} hold", len(pins), dag)
+        for pin in pins:
+            pin.creation = None
+        held = tuple(pin.value() for pin in pins)
+        self._pins.emit(PinsDone(self._creations.pop(dag).transaction, dag, held))
+
+    def _fail(self, dag: str, reason: str, now: float) -> None:
+        """Give up a creation and all of its pins."""
+        pins = self._pins.of(dag)
+        self._trace(dag, pins, now, "pins of DAG {} failed: {}", dag, reason)
+        for pin in pins:
+            self._end(pin, now)
+        self._pins.emit(PinsDone(self._creations.pop(dag).transaction, dag, (), reason))
+
+    def _trace(self, dag: str, pins: list[TrackedPin], now: float, what: str, *facts: object) -> None:
+        with serving(self._creations[dag].request):
+            self.history.note(now, (dag, *(pin.function for pin in pins)), what, *facts)
+
+    def _end(self, pin: TrackedPin, now: float) -> None:
+        """No DAG needs the pin any more."""
+        if pin.state is HELD:
+            self._leftovers.unpin(pin, now)
+        else:
+            self._pins.move(pin, CANCELLED if pin.state is SENT else ENDED, now)

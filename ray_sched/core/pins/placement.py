@@ -1,0 +1,155 @@
+"""Which executor a pin goes to.
+
+- A function goes to a free executor of its kind that has room for it.
+- Where executors hold several functions, as without a management node, the one with the fewest gets the next.
+- Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
+  the one with the most room.
+- Executors of the original Cloudburst restart when they are told to unpin a function, which takes seconds. So
+  others come first.
+- Those that hold several functions end if one of them takes batches. So such a function is alone there.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from ray_sched.core.pins.states import CANCELLED, LEAVING, LOST, NOWHERE, PLACED, SENT, PinTable, TrackedPin
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.scaling import ToAdd
+from ray_sched.core.policies import Rng
+from ray_sched.wire import kinds
+
+
+class Placement:
+    """Reads the pins and the executors, and changes neither. `capacity`: pins of an executor; 0: any
+    number."""
+
+    def __init__(self, pins: PinTable, executors: ExecutorTable, rng: Rng, capacity: int) -> None:
+        self._pins = pins
+        self._executors = executors
+        self._rng = rng
+        self._capacity = capacity
+
+    def choose(self, pin: TrackedPin, owed: int) -> Executor | None:
+        """Return an executor for the pin; None unless more than `owed` executors have room for it."""
+        candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
+        if len(candidates) <= owed:
+            return None
+        if pin.request.colocated:
+            candidates = self._colocated(pin, candidates)
+        loads = [(self._restarts(e.address), len(self._functions_at(e))) for e in candidates]
+        least = min(loads)
+        best = [executor for executor, load in zip(candidates, loads, strict=True) if load == least]
+        return best[int(self._rng.random() * len(best))]
+
+    def may_keep(self, pin: TrackedPin, address: Address) -> bool:
+        """Return whether the pin may go to an executor that has its function already."""
+        placed = self._placed(address)
+        return not _conflicts(pin, placed) and (not self._capacity or len(placed) < self._capacity)
+
+    def has_room_for_all(self, pin: TrackedPin) -> bool:
+        """Return whether executors have room for all pins of the pin's DAG and kind at once."""
+        free = [executor.address for executor in self._executors.free[pin.request.kind]]
+        needed = sum(other.request.kind == pin.request.kind for other in self._pins.of(pin.dag))
+        return needed <= sum(max(0, self._capacity - len(self._placed(address))) for address in free)
+
+    def may_come_free(self, pin: TrackedPin) -> bool:
+        """Return whether an executor without room is about to lose a function."""
+        return any(
+            other.address not in pin.tried and self._delays(other, pin.function)
+            for other in self._pins.of(LEAVING, CANCELLED)
+        )
+
+    def _delays(self, leaving: TrackedPin, function: str) -> bool:
+        """Return whether a new pin of the function could overtake the unpin of another one."""
+        same = leaving.function == function
+        return bool(self._capacity) or same or not self._pins.is_ours(leaving.address)
+
+    def _restarts(self, address: Address) -> bool:
+        """Return whether an executor may restart now, because it was told to unpin a function."""
+        return not self._pins.is_ours(address) and any(
+            pin.state in (CANCELLED, LOST) for pin in self._pins.of(address)
+        )
+
+    def _may_take(self, pin: TrackedPin, executor: Executor) -> bool:
+        address, function = executor.address, pin.function
+        if address in pin.tried or executor.suspected:
+            return False
+        there = self._pins.of(address)
+        if not there and not executor.functions:
+            return True
+        if any(pin.state is LEAVING and self._delays(pin, function) for pin in there):
+            return False
+        placed = [pin for pin in there if pin.state in PLACED]
+        is_ours = self._pins.is_ours(address)
+        if not is_ours and self._mixes_batches(pin, executor, placed):
+            return False
+        if self._capacity:
+            # Our executors have room for so many pins, the original ones for so many functions.
+            if is_ours and len(placed) >= self._capacity:
+                return False
+            if len(self._functions_at(executor) - {function}) >= self._capacity:
+                return False
+        return not _conflicts(pin, placed)
+
+    def _mixes_batches(self, pin: TrackedPin, executor: Executor, placed: Iterable[TrackedPin]) -> bool:
+        """Return whether one of several functions would take batches."""
+        batching = pin.request.batching
+        others = self._functions_at(executor) - {pin.function}
+        return (batching and bool(others)) or any(other.request.batching != batching for other in placed)
+
+    def _placed(self, address: Address) -> list[TrackedPin]:
+        return [pin for pin in self._pins.of(address) if pin.state in PLACED]
+
+    def _functions_at(self, executor: Executor) -> set[str]:
+        placed = self._placed(executor.address)
+        return executor.functions.union(pin.function for pin in placed) if placed else executor.functions
+
+    # --- colocated functions ---
+
+    def _colocated(self, pin: TrackedPin, candidates: list[Executor]) -> list[Executor]:
+        """Return the candidates on the node of the DAG's other colocated functions, else on the best node."""
+        together = [other for other in self._pins.of(pin.dag) if other.request.colocated]
+        ips = {other.address[0] for other in together if other.address != NOWHERE}
+        near = [executor for executor in candidates if executor.ip in ips]
+        return near or self._on_best_node(candidates, needed=len(together))
+
+    def _on_best_node(self, candidates: list[Executor], needed: int) -> list[Executor]:
+        room = Counter(executor.ip for executor in candidates)
+        used = {
+            executor.ip for executor in self._executors.executors.values() if self._functions_at(executor)
+        }
+
+        def rank(ip: str) -> tuple[bool, bool, int]:
+            fits = room[ip] >= needed or not self._capacity
+            return fits, fits and ip not in used, room[ip]
+
+        best = max(map(rank, room))
+        return [executor for executor in candidates if rank(executor.ip) == best]
+
+    # --- why there is none ---
+
+    def why_none(self, pin: TrackedPin, to_add: ToAdd) -> str:
+        kind = kinds.noun(pin.request.kind)
+        if pin.tried:
+            tried = ", ".join(f"{ip}:{tid}" for ip, tid in sorted(pin.tried))
+            return (
+                f"no {kind} took {pin.function!r}: {tried} rejected it or did not answer; "
+                "to see whether it loads, call it alone"
+            )
+        free = (
+            f"{kind} without other functions"
+            if pin.request.batching and not self._capacity
+            else f"free {kind}"
+        )
+        return f"no {free} for {pin.function!r}: {to_add[pin.request.kind]}, or delete a DAG"
+
+
+def _conflicts(pin: TrackedPin, placed: Iterable[TrackedPin]) -> bool:
+    """A second replica for the same DAG would be none; an answer to two pins would be ambiguous."""
+    return any(
+        other.function == pin.function and (other.dag == pin.dag or other.state in (SENT, CANCELLED))
+        for other in placed
+    )

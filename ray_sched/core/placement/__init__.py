@@ -1,0 +1,1 @@
+"""Which executors exist, which of them gets a call, and how many are needed."""

@@ -1,0 +1,334 @@
+"""Which executors exist, and which functions they hold.
+
+The Ingress owns the table, because statuses and load reports arrive there. The Policy keeps a copy from what
+the Ingress passes on, to choose where pins go.
+
+An executor is gone when
+- its status says that it is not running,
+- it has sent no status for `executor_timeout_s`, or
+- Ray reports its death, or its next process reports for the first time.
+
+It is then removed from the table. Only an executor that Ray restarts stays there, but holds nothing and gets
+no call until its new process has sent a status.
+
+A status lists all functions that an executor holds. If a function is missing, the executor was restarted or
+has unpinned it. New pins are an exception for a short time: the answer to a pin, and a status that was sent
+before it, use different connections and can overtake each other.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+
+from ray_sched.config import Config
+from ray_sched.core.placement.availability import COUNT_MASK, ROOM_US, Availability
+from ray_sched.core.placement.cached_keys import CachedKeys
+from ray_sched.core.placement.executor import Address, Executor, Status
+from ray_sched.core.placement.executor_pool import ExecutorPool
+
+__all__ = ["COUNT_MASK", "DEPARTED_KEPT", "ROOM_US", "ExecutorPool", "ExecutorTable"]
+
+MAX_PAUSE_S = 2.0
+"""After a longer time between two checks for silent executors, this process itself was suspended."""
+
+OURS_GRACE_S = 5.0
+"""How long a status of one of our executors can arrive after its answer to a later pin: TCP repeats lost
+packets after up to three seconds."""
+
+DEPARTED_KEPT = 10_000
+"""Departed executors that are remembered, so that other schedulers' old reports do not bring them back."""
+
+
+class ExecutorTable(Availability):
+    """All executors, the functions that they hold, and the keys that are cached at their addresses."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self._usual_utilization = min(config.policy.max_utilization, 1.0)
+        self._pin_grace_s = config.constants.pin_grace_s
+        """How long a pin counts although a status does not list it."""
+        self._executor_timeout_s = config.scheduler.executor_timeout_s
+        self.cached_keys = CachedKeys()
+        self._departed: dict[Address, None] = {}
+        self._replaced: dict[Address, int] = {}
+        """The last process of each restarted executor that has ended."""
+        self._checked_at = math.inf
+
+    # --- statuses ---
+
+    def on_status(self, status: Status, now: float) -> bool:
+        """Take in a status. Return True if it changed more than the time and the utilization."""
+        address, functions = status.address, [*status.functions]
+        if self.on_unchanged_status(
+            address, functions, status.utilization, status.running, status.kind, status.process, now
+        ):
+            return False
+        executor = self.executors.get(address)
+        if not status.running:
+            if executor is None:
+                return False
+            if executor.process != status.process:
+                self._replaced[address] = executor.process
+                if len(self._replaced) > DEPARTED_KEPT:
+                    del self._replaced[next(iter(self._replaced))]
+            self.remove(address)
+            return True
+        changed = executor is None or executor.awaiting_status
+        if executor is None:
+            executor = self._add(address, now)
+        executor.awaiting_status = False
+        executor.last_seen = now
+        executor.reported = True
+        executor.process = status.process or executor.process
+        executor.utilization = status.utilization
+        if executor.kind != status.kind:
+            self._set_free(executor, False)
+            self._forget_load(executor)
+            executor.kind = status.kind
+            changed = True
+        if executor.suspected and not executor.full:
+            self._set_suspected(executor, False)
+            changed = True
+        changed |= self._set_functions(executor, functions, now)
+        changed |= executor.free != self._is_free(executor)
+        self._update_free(executor)
+        if status.utilization > self._policy.max_utilization:
+            changed |= self._back_off(executor, now)
+        return changed
+
+    def on_unchanged_status(
+        self,
+        address: Address,
+        functions: Sequence[str],
+        utilization: float,
+        running: bool,
+        kind: str,
+        process: int,
+        now: float,
+    ) -> bool:
+        """Take in the fields of a status if they change nothing but the time and the utilization. Otherwise
+        return False and do nothing.
+
+        Nearly all statuses are like this, and thousands may arrive in a second. So this needs no `Status`,
+        and accepts any number as `utilization` and protobuf's own list as `functions`.
+        """
+        executor = self.executors.get(address)
+        if (
+            executor is None
+            or functions != executor.listed
+            or not running
+            or executor.awaiting_status
+            or (executor.suspected and not executor.full)
+            or (executor.unconfirmed and not executor.is_ours)
+            or executor.kind != kind
+            or executor.free != self._is_free(executor)
+            or not 0.0 <= utilization <= self._usual_utilization
+            or (process and (process != executor.process or process == self._replaced.get(address)))
+        ):
+            return False
+        executor.last_seen = now
+        executor.utilization = utilization
+        return True
+
+    def missed_end(self, status: Status) -> Status | None:
+        """Return the last status of the process before the one that sent `status`, if it was lost."""
+        executor = self.executors.get(status.address)
+        if executor is None or not status.running or status.process in (0, executor.process):
+            return None
+        return status._replace(running=False, functions=(), reconnections=0)
+
+    def is_from_old_process(self, status: Status) -> bool:
+        """Return whether this is a late status from a process that has been replaced."""
+        return status.process != 0 and self._replaced.get(status.address) == status.process
+
+    # --- functions ---
+
+    def pinned(self, address: Address, function: str, now: float, *, named: bool = False) -> None:
+        """Take in that an executor accepted a pin. `named`: it gave its own name, as ours do."""
+        executor = self.executors.get(address) or self._add(address, now)
+        executor.is_ours |= named
+        executor.unconfirmed[function] = now
+        executor.peer_reported.discard(function)
+        if function not in executor.functions:
+            self._add_function(executor, function)
+
+    def pin_sent(self, address: Address) -> None:
+        """Take in that an executor was sent a pin. If it does not give its name, the Policy may need its next
+        status as the answer."""
+        executor = self.executors.get(address)
+        if executor is not None and not executor.is_ours:
+            executor.awaiting_status = True
+
+    def unpinned(self, address: Address, function: str) -> None:
+        """Take in that an executor was sent an unpin. It is free after its next status."""
+        executor = self.executors.get(address)
+        if executor is not None:
+            executor.awaiting_status = True
+            self._remove_function(executor, function)
+
+    def assume_free(self, address: Address) -> None:
+        """Use an executor again that was sent unpins for everything and has not sent a status since."""
+        executor = self.executors.get(address)
+        if executor is not None and not executor.functions:
+            self._set_free(executor, True)
+
+    def merge_locations(self, locations: Iterable[tuple[str, Address]], now: float) -> None:
+        """Take in where functions are according to another scheduler.
+
+        Departed executors are ignored, and so are executors whose own status is as recent as the report.
+        """
+        for function, address in locations:
+            executor = self.executors.get(address)
+            if executor is None:
+                if address in self._departed:
+                    continue
+                executor = self._add(address, now)
+            elif not executor.reported:
+                executor.last_seen = now
+            elif now - executor.last_seen < self._pin_grace_s:
+                continue
+            if function not in executor.functions:
+                executor.unconfirmed[function] = now
+                executor.peer_reported.add(function)
+                self._add_function(executor, function)
+
+    def locations(self) -> Iterator[tuple[str, Address]]:
+        """Yield where functions are, except those that only other schedulers have reported: schedulers
+        would keep them alive for each other."""
+        for function, pool in self.functions.items():
+            for executor in pool:
+                if function not in executor.peer_reported:
+                    yield function, executor.address
+
+    def _set_functions(self, executor: Executor, listed: list[str], now: float) -> bool:
+        """Take over the functions of a status. Return True if it changed or confirmed any."""
+        wanted = set(listed)
+        executor.peer_reported -= wanted
+        changed = executor.listed is None
+        if not executor.is_ours:
+            for function in wanted & executor.unconfirmed.keys():
+                del executor.unconfirmed[function]
+        for function in executor.functions - wanted:
+            if self._is_outdated(executor, function, now):
+                self._remove_function(executor, function)
+                changed = True
+        for function in wanted - executor.functions:
+            self._add_function(executor, function)
+            changed = True
+        executor.listed = listed if executor.functions == wanted else None
+        return changed
+
+    def _is_outdated(self, executor: Executor, function: str, now: float) -> bool:
+        """Return whether a status that arrives now is certainly newer than what is known of the function.
+
+        Original executors do not report restarts, so their statuses are believed sooner.
+        """
+        is_own_pin = executor.is_ours and function not in executor.peer_reported
+        grace_s = OURS_GRACE_S if is_own_pin else self._pin_grace_s
+        return now - executor.unconfirmed.get(function, -math.inf) >= grace_s
+
+    def _add_function(self, executor: Executor, function: str) -> None:
+        executor.functions.add(function)
+        executor.listed = None
+        self.functions.setdefault(function, ExecutorPool()).add(executor)
+        self._update_free(executor)
+        self._spare_only_holder(function)
+
+    def _remove_function(self, executor: Executor, function: str) -> None:
+        executor.functions.discard(function)
+        executor.listed = None
+        executor.unconfirmed.pop(function, None)
+        executor.peer_reported.discard(function)
+        pool = self.functions.get(function)
+        if pool is not None:
+            pool.discard(executor)
+            if not pool:
+                del self.functions[function]
+        self._spare_only_holder(function)
+
+    def _spare_only_holder(self, function: str) -> None:
+        """End the back-off of an executor that has become the only one that holds the function."""
+        holders = self.functions.get(function, ())
+        if len(holders) == 1:
+            self._end_backoff(*holders)
+
+    # --- executors that come and go ---
+
+    def _add(self, address: Address, now: float) -> Executor:
+        executor = self.executors[address] = Executor(*address, last_seen=now)
+        self._departed.pop(address, None)
+        return executor
+
+    def remove(self, address: Address) -> None:
+        self.died(address)
+        executor = self.executors.pop(address, None)
+        if executor is None:
+            return
+        for calls in self._recent_calls:
+            calls.pop(executor, None)
+        self._backing_off.pop(executor, None)
+        self._departed[address] = None
+        if len(self._departed) > DEPARTED_KEPT:
+            del self._departed[next(iter(self._departed))]
+        if not any(ip == executor.ip for ip, _ in self.executors):
+            self.cached_keys.set(executor.ip, ())
+
+    def died(self, address: Address) -> None:
+        """Take in that an executor's process has ended. Until the next one sends a status, the executor holds
+        nothing and gets no call."""
+        executor = self.executors.get(address)
+        if executor is not None:
+            for function in list(executor.functions):
+                self._remove_function(executor, function)
+            self._set_free(executor, False)
+            self._forget_load(executor)
+
+    def remove_silent(self, now: float, period_s: float = 0.0) -> list[Address]:
+        """Remove and return the executors that have been silent for too long, or will have been when this is
+        called again in `period_s`."""
+        pause_s = now - self._checked_at
+        self._checked_at = now
+        if pause_s > MAX_PAUSE_S:
+            for executor in self.executors.values():
+                executor.last_seen = min(executor.last_seen + pause_s, now)
+        next_check = now + min(period_s, self._executor_timeout_s / 10)
+        silent = [a for a, e in self.executors.items() if next_check - e.last_seen > self._executor_timeout_s]
+        for address in silent:
+            self.remove(address)
+        return silent
+
+    def has_left(self, address: Address) -> bool:
+        return address in self._departed
+
+    def ips(self) -> set[str]:
+        return {ip for ip, _ in self.executors}
+
+    # --- copies ---
+
+    def statuses(self) -> list[tuple[Status, float]]:
+        """Return a status for each executor that has sent one, and when the last one arrived."""
+        return [
+            (
+                Status(
+                    *e.address,
+                    tuple(sorted(e.functions - e.peer_reported)),
+                    e.utilization,
+                    kind=e.kind,
+                    process=e.process,
+                ),
+                e.last_seen,
+            )
+            for e in self.executors.values()
+            if e.reported
+        ]
+
+    def restore(self, statuses: Iterable[tuple[Status, float]]) -> None:
+        """Take over the `statuses` of another table for executors that are not known here yet.
+
+        Their next statuses count as changes, because the other table may have noted more about them.
+        """
+        for status, at in statuses:
+            if status.address not in self.executors:
+                self.on_status(status, at)
+                self.executors[status.address].awaiting_status = True

@@ -1,0 +1,83 @@
+"""When is an executor kept for short calls?
+
+Without one, a client with many long calls takes all executors, and a web service beside it waits for them.
+
+1. A client is *heavy* while it has long calls, and for `HEAVY_S` afterwards. A function that has never run
+   counts as long. All other clients are *light*.
+2. While there are clients of both sorts, one of several executors is reserved. It runs only calls of light
+   clients, and nested calls. This ends when no light client has called for `QUIET_S`.
+3. If all other executors have been busy with one call for `STUCK_S`, each client that has none of them may
+   use the reserved one. Otherwise a new program would wait for as long as these calls take.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from ray_sched.core.calls.waiting_calls import Client
+from ray_sched.core.placement.availability import Availability
+from ray_sched.core.placement.executor import Executor
+
+SHORT_US: Final = 10_000
+HEAVY_S: Final = 5.0
+QUIET_S: Final = 0.5
+STUCK_S: Final = 2.0
+
+
+class Reserve:
+    """For the executors of one kind."""
+
+    def __init__(self, table: Availability, kind: str) -> None:
+        self._table = table
+        self._kind = kind
+        self.executor: Executor | None = None
+        self._heavy: dict[Client, float] = {}
+        """When each one had a long call last."""
+        self._light: Client = b""
+        self._light_at = -math.inf
+        """Which light client has called last, and when."""
+        self._holders: set[Client] | None = None
+        """The clients of the other executors, while rule 3 applies."""
+
+    def note(self, client: Client, run_us: int, now: float) -> None:
+        """Take in a call that is not nested, before an executor is chosen for it."""
+        if run_us > SHORT_US:
+            self._heavy[client] = now
+        elif client not in self._heavy:
+            self._light, self._light_at = client, now
+        if self._heavy and self.executor is None and self._is_needed(now):
+            with_room = self._table.room[self._kind].available.items
+            if with_room:
+                self.executor = max(with_room, key=lambda each: (each.client == self._light, each.sent_at))
+                self._table.set_reserved(self.executor, True)
+
+    def is_light(self, client: Client, run_us: int) -> bool:
+        return run_us <= SHORT_US and client not in self._heavy
+
+    def admits(self, client: Client, run_us: int) -> bool:
+        return self.is_light(client, run_us) or (self._holders is not None and client not in self._holders)
+
+    @property
+    def has_room(self) -> bool:
+        executor = self.executor
+        return executor is not None and executor in self._table.deep_room and not executor.least_depth
+
+    def age(self, now: float) -> None:
+        """Call this at each heartbeat."""
+        reserved, executors = self.executor, self._table.reporting[self._kind].items
+        self._heavy = {client: at for client, at in self._heavy.items() if now - at < HEAVY_S}
+        self._heavy.update({each.client: now for each in executors if each.left_us > SHORT_US})
+        self._holders = None
+        if reserved is None:
+            return
+        is_taken = (reserved.runs or reserved.least_depth) and now - reserved.sent_at > QUIET_S
+        if is_taken or not reserved.reports or reserved.overloaded or not self._is_needed(now):
+            self._table.set_reserved(reserved, False)
+            self.executor = None
+        elif all(e is reserved or (not e.has_room and now - e.sent_at >= STUCK_S) for e in executors):
+            self._holders = {each.client for each in executors if each is not reserved}
+
+    def _is_needed(self, now: float) -> bool:
+        has_both = now - self._light_at < QUIET_S and bool(self._heavy) and self._light not in self._heavy
+        return has_both and len(self._table.reporting[self._kind]) > 1

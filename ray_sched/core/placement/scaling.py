@@ -1,0 +1,160 @@
+"""How many executors a group should have, and which of them leave.
+
+1. A call needs the part of an executor that its run time is of `WORTH_US`, at most a whole one. So three long
+   calls need three executors, and a thousand calls of a millisecond need one.
+2. Executors are started at once, since a node takes long to start. If Ray has no room for one and it is not
+   needed any more for `SETTLE_S`, it is withdrawn.
+3. As many stay as were needed at some moment of the idle time. The others leave, those first whose node has
+   been idle for the longest time, because Ray can only remove a node without executors.
+4. While another kind has no executor for lack of room, idle ones do not wait for the idle time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from ray_sched.core.calls.waiting_calls import WaitingCalls
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.placement.availability import LONG_US, Availability
+from ray_sched.core.placement.executor import Executor
+from ray_sched.wire.kinds import CPU
+
+WORTH_US: Final = LONG_US
+"""Work for which it is worth to start an executor."""
+SHORTEST_US: Final = 10
+USED_S: Final = 1.0
+"""An executor that got a call within this time is used, however short the call was."""
+SETTLE_S: Final = 1.0
+MAX_STARTING: Final = 200
+"""Executors for which Ray looks for room at the same time."""
+
+Needed = Mapping[str, int]
+"""Numbers of executors by kind, without the kinds of which none is needed."""
+
+
+class ToAdd(dict[str, str]):
+    """By kind: what the user has to do for further executors. Empty if they start by themselves."""
+
+    def __missing__(self, kind: str) -> str:
+        return "add executors"
+
+
+def needed_by_calls(
+    waiting: WaitingCalls, table: Availability, plans: Mapping[str, Plan], now: float
+) -> Needed:
+    """Return how many executors the calls can use that wait or run."""
+    parts = defaultdict[str, float](float)
+    for (is_dag, name, kind), number in waiting.number.items():
+        if not is_dag:
+            parts[kind] += number * _part(table.run_us.get(name, LONG_US))
+        elif name in plans:
+            for each, part in _parts_of_dag(plans[name], table.run_us).items():
+                parts[each] += number * part
+    needed = {}
+    for kind in {*parts, *table.reporting}:
+        executors = table.reporting[kind].items
+        running = math.fsum(_running(executor, now) for executor in executors)
+        busy = sum(bool(e.runs or e.others or e.least_depth) for e in executors)
+        is_used = any(now - executor.sent_at < USED_S for executor in executors)
+        # Rounded, because sums of parts are a little wrong.
+        if number := max(math.ceil(round(parts[kind] + running, 6)), busy, int(is_used)):
+            needed[kind] = number
+    return needed
+
+
+def _part(run_us: float) -> float:
+    return min(1.0, max(run_us, SHORTEST_US) / WORTH_US)
+
+
+def _running(executor: Executor, now: float) -> float:
+    """Return which part of an executor its present calls need."""
+    if executor.others or executor.least_depth or executor.is_reserved:
+        return 1.0
+    return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0
+
+
+def _parts_of_dag(plan: Plan, run_us: Mapping[str, int]) -> dict[str, float]:
+    """Return the same for a call of a DAG: for the functions that can run side by side."""
+    if plan.is_chain:
+        part = _part(sum(run_us.get(name, LONG_US) for name in plan.names))
+        return {plan.kinds[0]: part}
+    most = dict.fromkeys(plan.kinds, 0.0)
+    for step in plan.steps:
+        for kind in plan.kinds:
+            functions = [plan.functions[position] for position in step]
+            parts = [_part(run_us.get(each.name, LONG_US)) for each in functions if each.kind == kind]
+            most[kind] = max(most[kind], math.fsum(parts))
+    return most
+
+
+class Placed(NamedTuple):
+    """An executor for which Ray chooses the node."""
+
+    kind: str = CPU
+    node: str = ""
+    """Empty while Ray has no room for it, or while it starts."""
+    idle_s: float = 0.0
+    """0 if it has work, or pins that would be lost."""
+    is_leaving: bool = False
+
+
+class Change(NamedTuple):
+    wanted: int
+    """How many executors Ray should place."""
+    start: int = 0
+    withdraw: tuple[str, ...] = ()
+    """Executors without a node that are not needed any more."""
+    leave: tuple[str, ...] = ()
+
+
+class Scaling:
+    """For the executors of one kind. `idle_timeout_s`: 0 if they stay for ever."""
+
+    def __init__(self, kind: str, idle_timeout_s: float) -> None:
+        self._kind = kind
+        self._idle_timeout_s = idle_timeout_s
+        self._needed_at: list[float] | None = None
+        """For each number of executors, when more than that many were needed last. It never increases."""
+
+    def change(
+        self,
+        needed: int,
+        executors: Mapping[str, Placed],
+        now: float,
+        *,
+        least: int = 0,
+        most: float = math.inf,
+        makes_room: bool = False,
+    ) -> Change:
+        """Return what to do if `needed` executors can be used now, between `least` and `most`. `executors`
+        are all that Ray places, by name. For `makes_room` see rule 4."""
+        own = {name: e for name, e in executors.items() if e.kind == self._kind and not e.is_leaving}
+        if self._needed_at is None:  # after a restart nobody knows since when they are idle
+            self._needed_at = [now] * len(own)
+        wanted = int(min(max(needed, least), most))
+        self._needed_at[:wanted] = [now] * wanted
+        starting = [name for name, executor in own.items() if not executor.node]
+        missing = min(wanted - len(own), MAX_STARTING - len(starting))
+        surplus = len(own) - self._needed_within(SETTLE_S, now)
+        withdraw = tuple(starting[len(starting) - min(surplus, len(starting)) :]) if surplus > 0 else ()
+        there = len(own) - len(starting)
+        staying = self._needed_within(SETTLE_S if makes_room else self._idle_timeout_s, now)
+        leave: tuple[str, ...] = ()
+        if (self._idle_timeout_s or makes_room) and there > staying:
+            leave = self._longest_idle(own, executors)[: there - staying]
+        return Change(wanted, max(0, missing), withdraw, leave)
+
+    def _needed_within(self, seconds: float, now: float) -> int:
+        return sum(now - at < seconds for at in self._needed_at or ())
+
+    @staticmethod
+    def _longest_idle(own: Mapping[str, Placed], executors: Mapping[str, Placed]) -> tuple[str, ...]:
+        """Return the idle executors, those of the node first that has been idle for the longest time."""
+        node_idle_s: dict[str, float] = {}
+        for executor in executors.values():
+            node_idle_s[executor.node] = min(executor.idle_s, node_idle_s.get(executor.node, math.inf))
+        idle = [name for name, executor in own.items() if executor.node and executor.idle_s]
+        return tuple(sorted(idle, key=lambda name: (-node_idle_s[own[name].node], own[name].node)))

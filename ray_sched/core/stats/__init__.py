@@ -1,0 +1,1 @@
+"""What schedulers count and remember for statistics and `ray-sched why`."""

@@ -1,0 +1,1 @@
+"""How an executor loads functions and the modules of their programs."""

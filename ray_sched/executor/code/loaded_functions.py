@@ -1,0 +1,267 @@
+"""The functions that an executor has loaded.
+
+A function is stored at the key `funcs/<name>`, as a serialized `Value` or as a bare pickle. It is a callable,
+or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method `run`.
+This object keeps its state from call to call. So does a function of an original client. What other functions
+carry does not: see `fresh_functions.py`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from types import FunctionType
+from typing import Any, Final
+
+from ray_sched.code.function_code import UNAVAILABLE
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
+from ray_sched.executor.code.fresh_functions import fresh
+from ray_sched.executor.code.program_modules import Program, Programs
+from ray_sched.executor.run.calling import is_plain
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import describe
+from ray_sched.serialization.values import from_value, loads_pickle
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+PREFIX: Final = "funcs/"
+UNPINNED_LIMIT: Final = 100
+"""Functions without a pin that are kept. The least recently called one is removed first."""
+UNPINNED_BYTES: Final = 1 << 28
+"""The same for their size. The latest one is always kept."""
+
+
+class LoadError(RaySchedError):
+    """A function cannot be loaded."""
+
+
+@dataclass(frozen=True)
+class _Loaded:
+    body: bytes
+    call: Callable[..., Any] | None
+    """None until the function is needed."""
+    program: Program | None
+    code: int = 0
+    """The registration that it comes from, or an earlier one: see `FunctionCall.code`."""
+    library: object = None
+    """What it gets as its first argument."""
+    variables: Mapping[str, bytes] = field(default_factory=dict)
+    """As for `Programs.enter`. Other functions of the program may have other values."""
+    data_bytes: int = 0
+    """The size of its large variables, which are not in `body`."""
+    is_usual: bool = False
+    is_original: bool = False
+    """Whether an original client has registered it."""
+
+
+class Functions:
+    """Loads functions from the key-value store.
+
+    Only the thread that holds the executor's lock may use it, except for `names`, `is_stale` and
+    `loading_since`.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[str], Lattice | None],
+        library: object,
+        programs: Programs | None = None,
+        original_library: object = None,
+        unpinned_limit: int = UNPINNED_LIMIT,
+    ) -> None:
+        """Without `programs`, functions use the modules of this process. Those that original clients have
+        registered get the `original_library`."""
+        self._read = read
+        self._library = library
+        self._original_library = original_library
+        self._programs = programs
+        self._unpinned_limit = unpinned_limit
+        self._pinned: dict[str, _Loaded] = {}
+        self._others: OrderedDict[str, _Loaded] = OrderedDict()
+        self.loading_since: float | None = None
+        """When the function that is being loaded began to run its own code; in seconds of the monotonic
+        clock."""
+
+    def names(self) -> list[str]:
+        """Return the loaded functions."""
+        return [*self._pinned.copy(), *self._others.copy()]
+
+    def is_stale(self, name: str, body: bytes) -> bool:
+        """Return whether the function is loaded with another body than this."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded is not None and loaded.body != body
+
+    def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
+        """Return the function, and give the process to its program.
+
+        Loads it if it is missing, or older than the registration `code`: from `body` if the call has that.
+        Raises as `pin` does.
+        """
+        loaded = self._pinned.get(name) or self._others.get(name)
+        if loaded is None or loaded.call is None or loaded.code < code:
+            loaded = (
+                self._load(name, False, body)
+                if body and is_private(name)
+                else self._renewed(name, loaded, code)
+            )
+            if name in self._pinned:
+                self._pinned[name] = loaded
+            else:
+                self._others[name] = loaded
+                self._remove_oldest()
+        elif name in self._others:
+            self._others.move_to_end(name)
+        if self._programs is not None:
+            self._programs.enter(loaded.program, loaded.variables)
+        assert loaded.call is not None
+        return loaded.call
+
+    def is_usual(self, name: str, code: int) -> bool:
+        """Return whether a function is loaded, and neither async nor a generator."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded is not None and loaded.is_usual and loaded.code >= code
+
+    def is_original(self, name: str) -> bool:
+        """Return whether a function is loaded, and an original client has registered it."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded is not None and loaded.is_original
+
+    def _remove_oldest(self) -> None:
+        size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
+        while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
+            _, oldest = self._others.popitem(last=False)
+            size -= len(oldest.body) + oldest.data_bytes
+
+    def library_of(self, name: str) -> object:
+        """Return what a loaded function gets as its first argument."""
+        return (self._pinned.get(name) or self._others[name]).library
+
+    def pin(self, name: str, *, is_busy: bool = False) -> None:
+        """Load the current version of the function, and keep it until `unpin`.
+
+        While another function runs (`is_busy`), one of another program, or with other values of variables, is
+        not loaded before it is called. A function of an original client keeps its state if it has not
+        changed.
+        Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
+        """
+        loaded = self._pinned.get(name) or self._others.get(name)
+        if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
+            loaded = self._load(name, is_busy)
+        self._pinned[name] = loaded
+        self._others.pop(name, None)
+
+    def unpin(self, name: str) -> None:
+        self._pinned.pop(name, None)
+
+    def explain(self, error: BaseException) -> None:
+        """As `Programs.explain`."""
+        if self._programs is not None:
+            self._programs.explain(error)
+
+    def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
+        """Load a function that was registered again. If its body is the same, keep it with its state."""
+        if loaded is None or loaded.call is None or not self._is_current(name, loaded):
+            loaded = self._load(name, is_busy=False)
+        return replace(loaded, code=code)
+
+    def _is_current(self, name: str, loaded: _Loaded) -> bool:
+        lattice = self._read(PREFIX + name)
+        return lattice is not None and payload_of(lattice) == loaded.body
+
+    def reload(self, name: str, *, is_busy: bool = False) -> None:
+        """Load a function again that has changed. The old version stays if that fails.
+
+        Raises as `pin` does.
+        """
+        if name in self._pinned:
+            self._pinned[name] = self._load(name, is_busy)
+        elif name in self._others:
+            del self._others[name]
+
+    def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
+        if not body:
+            lattice = self._read(PREFIX + name)
+            if lattice is None:
+                raise FunctionNotFoundError(f"no function {name!r} is registered")
+            body = payload_of(lattice)
+        try:
+            # A pickle starts with 0x80, and a serialized `Value` never does.
+            value = cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
+            is_original = not value.program and not value.sources
+            library = self._original_library if is_original else self._library
+            programs = self._programs
+            program = None if programs is None else programs.of(value)
+            variables = _variables_of(value)
+            if programs is not None and not programs.is_in(program, variables):
+                if is_busy:
+                    return _Loaded(body, None, program, library=library)
+                programs.enter(program, {})
+            self.loading_since = time.monotonic()
+            call = self._made(value, program, library, is_original)
+            if program is not None:  # the program's objects are compared without reading their bytes
+                variables = {name: program.variables[name] for name in variables.keys() & program.variables}
+            return _Loaded(
+                body,
+                call,
+                program,
+                0,
+                library,
+                variables,
+                value.data_bytes,
+                not hasattr(call, "is_async"),
+                is_original,
+            )
+        except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
+            raise
+        except BaseException as error:
+            # Imports, constructors and pickles run user code, which may raise anything.
+            hint = "; install it where the executors run" if isinstance(error, ModuleNotFoundError) else ""
+            raise LoadError(f"function {name!r} cannot be loaded: {describe(error)}{hint}") from error
+        finally:
+            self.loading_since = None
+
+    def _made(
+        self, value: cb.Value, program: Program | None, library: object, keeps_state: bool
+    ) -> Callable[..., Any]:
+        made = self._object_in(value, program)
+        if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
+            cls, args = made
+            given = args if isinstance(args, tuple) else (args,)
+            method: Callable[..., Any] = cls(library, *given).run
+            return method
+        if not callable(made):
+            raise BadMessageError(f"it is not a function but a {type(made).__name__}")
+        function: Callable[..., Any] = made
+        if keeps_state:
+            return function
+        names = made.__code__.co_freevars if is_plain(made) and isinstance(made, FunctionType) else ()
+        if "function" not in names:
+            return fresh(made)
+        # The client has put its function into another one: see `plain`.
+        cell = (made.__closure__ or ())[names.index("function")]
+        made.function = cell.cell_contents = fresh(cell.cell_contents)
+        return function
+
+    def _object_in(self, value: cb.Value, program: Program | None) -> Any:
+        if not value.named:
+            return from_value(value)
+        try:
+            with nesting.importing():
+                if self._programs is not None:
+                    self._programs.enter(program, _variables_of(value))
+                return loads_pickle(value.named)
+        except Exception:
+            # The program's modules cannot be imported here. Perhaps the function does not need all of them.
+            made = from_value(value) if value.body else None
+            if made is None or getattr(made, "__name__", "") == UNAVAILABLE:
+                raise
+            return made
+
+
+def _variables_of(value: cb.Value) -> dict[str, bytes]:
+    return {variable.name: variable.value for variable in value.variables}

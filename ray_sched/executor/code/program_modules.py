@@ -1,0 +1,222 @@
+"""The programs whose functions run in this process: their modules, their folders, and where they find
+packages.
+
+Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
+time, and so does the working directory. Only functions of one program run at the same time (see
+`running.py`).
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import io
+import json
+import os
+import shutil
+import sys
+import tempfile
+import zipfile
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from ray_sched import reference
+from ray_sched.code import sources
+from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.serialization import own_modules, unpickling
+from ray_sched.serialization.values import loads_pickle
+from ray_sched.wire import cloudburst_pb2 as cb
+
+PYTHON: Final = "{}.{}".format(*sys.version_info)
+
+
+class Program:
+    """One version of a program."""
+
+    def __init__(self, files: Sources, folder: Path) -> None:
+        self.files = files
+        self.folder = folder
+        """Where the files are unpacked."""
+        self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
+        self.tops = frozenset(self.manifest.origins)
+        self.modules: dict[str, ModuleType] = {}
+        """Its modules, while another program has `sys.modules`."""
+        self.variables: dict[str, bytes] = {}
+        """The variables of modules that were set last, by "module:name"."""
+
+
+State = tuple[Program | None, Mapping[str, bytes]]
+
+
+class Programs:
+    """Only the thread that holds the executor's lock may use it.
+
+    Args:
+        folder: Where programs are unpacked, for all executors of this machine.
+        fetch: Returns the archive that is stored under a name.
+    """
+
+    def __init__(self, folder: Path, fetch: Callable[[str], bytes]) -> None:
+        self.current: Program | None = None
+        self.before_change: Callable[[], None] = lambda: None
+        """Waits until no task uses the present program."""
+        self._folder = folder
+        self._fetch = fetch
+        self._known: WeakValueDictionary[str, Program] = WeakValueDictionary()
+        """Those of the functions that are loaded."""
+        self._hidden: dict[str, ModuleType] = {}
+        """Modules of this process that have the names of the current program's."""
+        self._home = os.getcwd()
+        self._path = sys.path.copy()
+        sys.meta_path.insert(0, self)  # type: ignore[arg-type]
+        sources.given = Sources("", b"")
+        own_modules.set_has_program(False)
+
+    def of(self, value: cb.Value) -> Program | None:
+        """Return the program of a function. Raises what `fetch` raises, and OSError if the disk is full."""
+        if not value.program and not value.sources:
+            return None
+        digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
+        program = self._known.get(digest)
+        if program is None:
+            archive = value.sources or self._fetch(value.program)
+            program = Program(Sources(digest, archive), self._unpacked(digest, archive))
+            self._known[digest] = program
+        return program
+
+    def _unpacked(self, digest: str, archive: bytes) -> Path:
+        folder = self._folder / digest
+        if not folder.exists():
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            draft = tempfile.mkdtemp(dir=self._folder)
+            try:
+                with zipfile.ZipFile(io.BytesIO(archive)) as files:
+                    files.extractall(draft)
+                os.rename(draft, folder)
+            except OSError as error:
+                shutil.rmtree(draft, ignore_errors=True)
+                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # another executor was faster
+                    raise
+        return folder
+
+    @property
+    def state(self) -> State:
+        """To which program the process belongs now, and with which variables: what `enter` takes."""
+        return self.current, {} if self.current is None else self.current.variables.copy()
+
+    def is_in(self, program: Program | None, variables: Mapping[str, bytes]) -> bool:
+        """Return whether `enter` would change nothing for the functions that are loaded."""
+        return program is self.current and (
+            program is None
+            or all(program.variables.get(name, value) == value for name, value in variables.items())
+        )
+
+    def enter(self, program: Program | None, variables: Mapping[str, bytes]) -> None:
+        """Give the process to a program, or to functions that come without one.
+
+        `variables` are pickled values for the program's modules, by "module:name". Raises what importing and
+        unpickling raise.
+        """
+        if program is not self.current:  # no system call for each call
+            self.before_change()
+            self._switch(program)
+            try:
+                os.chdir(self._home if program is None else program.manifest.folder or self._home)
+            except OSError:  # this machine does not have the program's folder
+                os.chdir(self._home)
+        if variables and program is not None:
+            for name, value in variables.items():
+                if program.variables.get(name) != value:
+                    self.before_change()
+                    module, _, variable = name.partition(":")
+                    setattr(unpickling.module_of(module), variable, loads_pickle(value))
+                    program.variables[name] = value
+
+    def _switch(self, program: Program | None) -> None:
+        if self.current is not None:
+            self.current.modules = _take(self.current.tops)
+            sys.modules.update(self._hidden)
+        self.current = program
+        sys.path[:] = self._path
+        unpickling.program_modules = frozenset()
+        sources.given = Sources("", b"")
+        own_modules.set_has_program(program is not None)
+        if program is None:
+            return
+        self._hidden = _take(program.tops)
+        sys.modules.update(program.modules)
+        for name in program.tops & program.modules.keys():
+            own_modules.add(program.modules[name])
+        unpickling.program_modules = program.tops
+        sources.given = program.files
+        sys.path[:] = [str(program.folder), *self._with_packages(program.manifest)]
+        if reference.PACKAGE in program.tops:
+            reference.restore()
+
+    def _with_packages(self, manifest: Manifest) -> list[str]:
+        """Return where to look for packages: also where the program does, if this machine has these
+        folders."""
+        if manifest.python != PYTHON:
+            return self._path
+        missing = [entry for entry in manifest.path if entry not in self._path and os.path.isdir(entry)]
+        places = [index for index, entry in enumerate(self._path) if entry.endswith("-packages")]
+        first = min(places, default=len(self._path))
+        return self._path[:first] + missing + self._path[first:]
+
+    def explain(self, error: BaseException) -> None:
+        """Say in the error which folders were meant if a relative path was not found."""
+        folder = "" if self.current is None else self.current.manifest.folder
+        if (
+            isinstance(error, FileNotFoundError)
+            and isinstance(error.filename, str)
+            and not os.path.isabs(error.filename)
+            and folder
+            and not os.path.isdir(folder)
+        ):
+            missing = f"the executor does not have the program's folder {folder}"
+            error.strerror = f"{error.strerror} in {self._home}, because {missing}"
+            error.args = (error.errno, error.strerror)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        """Find a module of the current program, as a finder of Python's import system."""
+        program, top = self.current, name.partition(".")[0]
+        if program is None or top not in program.tops:
+            return None
+        spec = PathFinder.find_spec(name, path or [str(program.folder)], target)
+        if spec is not None and type(spec.loader) is SourceFileLoader:
+            original = Path(program.manifest.origins[top]) / Path(spec.loader.path).relative_to(
+                program.folder
+            )
+            spec.loader = _Loader(name, spec.loader.path, str(original))
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    """Loads a source file as the one of the program from which it was copied."""
+
+    def __init__(self, name: str, path: str, original: str) -> None:
+        super().__init__(name, path)
+        self._original = original
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        return self.source_to_code(self.get_data(self.path), self._original)  # type: ignore[no-any-return]
+
+    def exec_module(self, module: ModuleType) -> None:
+        if "." not in module.__name__:
+            own_modules.add(module)
+        if os.path.exists(self._original):  # then files beside it can be found, too
+            module.__file__ = self._original
+        super().exec_module(module)
+
+
+def _take(tops: frozenset[str]) -> dict[str, ModuleType]:
+    """Remove these top-level modules, and those in them, from `sys.modules`, and return them."""
+    taken = {name: module for name, module in list(sys.modules.items()) if name.partition(".")[0] in tops}
+    for name in taken:
+        del sys.modules[name]
+    own_modules.forget(tops)
+    return taken

@@ -1,0 +1,1 @@
+"""An executor's sockets: what it receives, answers and reports."""

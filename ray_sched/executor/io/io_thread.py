@@ -1,0 +1,163 @@
+"""The I/O thread of an executor: it does what must not wait for a function to return.
+
+It receives messages while the run thread is busy, reports periodically, looks for functions that were
+registered again, and stops functions that take too long.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Final
+
+import zmq
+
+from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
+from ray_sched.core.calls.lost_calls import DoneCalls
+from ray_sched.core.placement.cached_keys import CACHED_KEYS
+from ray_sched.executor.code.loaded_functions import PREFIX
+from ray_sched.executor.parts import LINGER_MS, FunctionsChanged, Parts
+from ray_sched.executor.run.run_thread import RunThread
+from ray_sched.executor.run.time_limits import TimeLimits
+from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.objects import payload_of
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import shared_pb2
+
+logger = logging.getLogger(__name__)
+
+RECEIVE_S: Final = 0.2
+"""The longest wait for messages."""
+BUSY_S: Final = 0.05
+"""The I/O thread receives if the run thread has not done so for this time. It checks this as often..."""
+IDLE_PAUSE_S: Final = 0.2
+"""...or only this often..."""
+IDLE_S: Final = 1.0
+"""...if nothing has run for this time."""
+
+
+class IoThread:
+    """`run` is the thread's main function. `exit_process` ends the process if a function does not return."""
+
+    def __init__(
+        self, parts: Parts, ip: str, run_thread: RunThread, exit_process: Callable[[], None]
+    ) -> None:
+        self._parts = parts
+        self._ip = ip
+        self._run_thread = run_thread
+        self._exit_process = exit_process
+        self._time_limits = TimeLimits(parts, run_thread, exit_process)
+        self._done_calls = DoneCalls()
+        self._cached_keys: list[str] = []
+        """The cached keys that were published last."""
+        self._timestamps: dict[str, int] = {}
+        """By key: the loaded version of each function. The key-value store does not send it again."""
+
+    def run(self) -> None:
+        """Work until the executor is stopped, then close the ports."""
+        receiver = self._parts.receiver
+        try:
+            self._work()
+            receiver.stand_in(0.0, calls=True, control=True)  # the last messages get an answer, too
+        except zmq.ContextTerminated:
+            pass  # the run thread has ended already
+        except Exception:
+            logger.exception("The I/O thread of executor %s ends", self._parts.place)
+        finally:
+            receiver.close()
+
+    def _work(self) -> None:
+        parts, run_thread = self._parts, self._run_thread
+        constants, load_timeout_s = parts.config.constants, parts.config.executor.load_timeout_s
+        now = time.monotonic()
+        next_report, next_reload = now + constants.status_period_s, now + constants.reload_period_s
+        while not parts.stopping.is_set():
+            try:
+                busy_since = run_thread.busy_since
+                if busy_since is not None and now - busy_since >= BUSY_S:
+                    parts.receiver.stand_in(RECEIVE_S, **run_thread.wanted())
+                    if parts.arrivals.has_pins and run_thread.running.all:
+                        parts.arrivals.has_pins = False
+                        threading.Thread(target=run_thread.load_pins, daemon=True).start()
+                else:
+                    is_idle = now - run_thread.last_work > IDLE_S and not run_thread.running.all
+                    parts.stopping.wait(IDLE_PAUSE_S if is_idle else BUSY_S)
+                now = time.monotonic()
+                self._time_limits.check(now)
+                self._return_calls(now)
+                if now >= next_report:
+                    next_report = now + constants.status_period_s
+                    parts.reports.reconnections = parts.receiver.reconnections
+                    parts.reports.period(now, self._done_calls.age_s(parts.journal.progress(), now))
+                    self._publish_cached_keys()
+                    parts.cache.forget_prepared()
+                    parts.cache.remove_constants()
+                    remove_spare()
+                if now >= next_reload:
+                    next_reload = now + constants.reload_period_s
+                    self._find_changed_functions()
+                loading_since = parts.functions.loading_since
+                if loading_since is not None and now - loading_since > load_timeout_s:
+                    self._give_up_loading()
+                    return
+            except Exception:
+                if not parts.stopping.is_set():
+                    logger.exception("The I/O thread of executor %s goes on after an error", parts.place)
+
+    def _return_calls(self, now: float) -> None:
+        """Calls were sent here because the one before them should have been short. Return them if it
+        was not."""
+        parts, running = self._parts, self._run_thread.running
+        if not parts.queue.queued and not parts.arrivals.events and not parts.held.by_caller:
+            return
+        is_long = any(now - function.began >= BUSY_S for function in running.all.copy())
+        if (is_long or parts.load.async_depth) and parts.lock.acquire(blocking=False):
+            try:
+                self._run_thread.return_calls()
+            finally:
+                parts.lock.release()
+
+    def _publish_cached_keys(self) -> None:
+        """Store which values are cached on this machine. Schedulers prefer it for calls that use them."""
+        keys = self._parts.cache.keys()
+        if keys != self._cached_keys:
+            self._cached_keys = keys
+            names = shared_pb2.StringSet(keys=keys).SerializeToString()
+            self._parts.kvs.put_bytes_future(CACHED_KEYS + self._ip, names)
+
+    def _find_changed_functions(self) -> None:
+        parts = self._parts
+        names = {PREFIX + name: name for name in parts.functions.names()}
+        known = {key: timestamp for key, timestamp in self._timestamps.items() if key in names}
+
+        def on_read(read: Future[Any]) -> None:
+            if read.exception() is not None:
+                return
+            changed = []
+            for key, lattice in read.result().items():
+                timestamp = lattice.timestamp if isinstance(lattice, LWW) else 0
+                if lattice is None or (timestamp and timestamp == known.get(key)):
+                    continue
+                if parts.functions.is_stale(names[key], payload_of(lattice)):
+                    changed.append(names[key])
+                elif len(payload_of(lattice)) >= LARGE_BYTES:  # small values may share a timestamp
+                    known[key] = timestamp
+            self._timestamps = known
+            if changed:
+                parts.arrivals.events.append(FunctionsChanged(tuple(changed)))
+                parts.receiver.wake()
+
+        if names:
+            parts.kvs.get_many_future(names, known).add_done_callback(on_read)
+
+    def _give_up_loading(self) -> None:
+        parts, pin = self._parts, self._run_thread.loading
+        timeout_s = parts.config.executor.load_timeout_s
+        logger.error("Loading a function took longer than %g s: executor %s ends", timeout_s, parts.place)
+        if pin is not None:
+            parts.reports.answer_pin(pin, False, cb.EXECUTION_ERROR)
+        parts.reports.close(LINGER_MS)
+        self._exit_process()

@@ -1,0 +1,175 @@
+"""Sends what functions print and log to their callers, and keeps it for `ray-sched logs`.
+
+Each line is sent at once, because the process may end right after it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import sys
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from typing import Any, Final, TextIO
+
+from ray_sched.core.calls.programs import first_id
+from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
+from ray_sched.core.executing.events import Request
+from ray_sched.errors import RaySchedError
+from ray_sched.executor.io.outbox import Outbox
+from ray_sched.runtime import nesting
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+
+BURST: Final = 500
+"""Lines that a call may print at once..."""
+LINES_PER_S: Final = 100
+"""...and in each further second. The others are only counted."""
+MAX_LINE: Final = 2000
+KEPT_LINES: Final = 1000
+"""The latest lines of a call are kept..."""
+KEPT_BYTES: Final = 10_000_000
+"""...and so much of all calls."""
+MAX_OPEN: Final = 1000
+"""A thread that a function has left behind may print for a call that has ended."""
+
+
+class _Output:
+    """The lines of a call."""
+
+    def __init__(self, request: Request, place: str) -> None:
+        self.request = request
+        self.source = f"{place} {request.function}"
+        self.lines: deque[str] = deque(maxlen=KEPT_LINES)
+        self.count = 0
+        self._rest = ""
+        self._allowed, self._counted_at = BURST, time.monotonic()
+        self._left_out = 0
+
+    def write(self, text: str, *, is_last: bool = False) -> list[str]:
+        """Add text, and return the new lines."""
+        *lines, rest = (self._rest + text).split("\n")
+        self._rest = rest[rest.rfind("\r", 0, -1) + 1 :][: MAX_LINE + 1]  # a progress bar overwrites its line
+        if is_last and rest:
+            lines.append(rest)
+        if seconds := int(time.monotonic() - self._counted_at):
+            self._allowed = min(BURST, self._allowed + seconds * LINES_PER_S)
+            self._counted_at += seconds
+        new = self._gap() if self._allowed else []
+        taken = lines[: self._allowed]
+        self._allowed -= len(taken)
+        self._left_out += len(lines) - len(taken)
+        new += [*map(_shown, taken), *(self._gap() if is_last else ())]
+        name = self.request.function.partition(GENERATED_MARK)[0]
+        if is_private(self.request.function):
+            name = name.rpartition(".")[2]
+        new = [f"[{name}] {line}" for line in new]
+        self.lines += new
+        self.count += len(new)
+        return new
+
+    def _gap(self) -> list[str]:
+        number, self._left_out = self._left_out, 0
+        return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
+
+    def message(self, lines: list[str]) -> bytes:
+        progress = cb.Progress(source=self.source, number=self.count - len(lines), lines=lines)
+        return answer_forms.running(progress)
+
+
+def _shown(line: str) -> str:
+    line = line.rstrip("\r").rpartition("\r")[2]
+    return line[:MAX_LINE].encode(errors="replace").decode() + (" ..." if len(line) > MAX_LINE else "")
+
+
+class Prints:
+    """Thread-safe."""
+
+    def __init__(self, outbox: Outbox, place: str) -> None:
+        self._outbox = outbox
+        self._place = place
+        self.open: dict[str, _Output] = {}
+        """The calls that have printed and not ended, by id."""
+        self._kept: OrderedDict[str, str] = OrderedDict()
+        self._kept_bytes = 0
+        self._lock = threading.RLock()
+        self._pid = os.getpid()
+        self._level = 0
+        """From which level on this process logs; 0 if it is not the executor's own."""
+
+    def capture(self) -> None:
+        """Take over the process's standard output and error."""
+        sys.stdout, sys.stderr = _Copying(sys.stdout, self), _Copying(sys.stderr, self)
+        self._level = logging.WARNING
+        if logging.lastResort is not None:  # it writes to `sys.stderr` unless functions add handlers
+            logging.lastResort.setLevel(logging.NOTSET)
+            logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+
+    def set_level(self, level: int) -> None:
+        """Log from the same level on as the caller's program."""
+        if level != self._level and level and self._level:
+            self._level = level
+            logging.root.setLevel(level)
+
+    def write(self, text: str) -> None:
+        """Add text to the lines of the call for which this thread works."""
+        function = nesting.current()
+        if function is None or function.request is None or os.getpid() != self._pid:
+            return
+        call_id = function.request.answer_to.call_id
+        with self._lock:
+            if call_id not in self.open:
+                if len(self.open) >= MAX_OPEN:
+                    self.end(next(iter(self.open)))
+                self.open[call_id] = _Output(function.request, self._place)
+            output = self.open[call_id]
+            if lines := output.write(text):
+                self._send(output, output.message(lines))
+
+    def of(self, call_id: str) -> list[str]:
+        """Return what a call has printed here, in all its attempts."""
+        wanted = first_id(call_id)
+        with self._lock:
+            running = [output for id, output in self.open.items() if first_id(id) == wanted]
+            return self._kept.get(wanted, "").splitlines() + [line for each in running for line in each.lines]
+
+    def end(self, call_id: str) -> None:
+        """Send the last lines of a call, and keep all of them."""
+        with self._lock:
+            output = self.open.pop(call_id, None)
+            if output is not None:
+                if lines := output.write("", is_last=True):
+                    self._send(output, output.message(lines))
+                id, text = first_id(call_id), "".join(f"{line}\n" for line in output.lines)
+                self._kept[id] = self._kept.get(id, "") + text
+                self._kept_bytes += len(text)
+                while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
+                    self._kept_bytes -= len(self._kept.popitem(last=False)[1])
+
+    def _send(self, output: _Output, message: bytes) -> None:
+        to = output.request.answer_to
+        if output.request.prints and to.reply_to:
+            with contextlib.suppress(RaySchedError):
+                self._outbox.send(to.reply_to, to.call_id.encode(), message)
+
+
+class _Copying:
+    """A text file that also writes to `Prints`."""
+
+    def __init__(self, file: TextIO, prints: Prints) -> None:
+        self._file = file
+        self._prints = prints
+
+    def write(self, text: str) -> int:
+        self._file.write(text)
+        self._prints.write(text)
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        self.write("".join(lines))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._file, name)

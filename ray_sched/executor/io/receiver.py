@@ -1,0 +1,420 @@
+"""Receives messages on the ports of an executor, and turns them into events."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import select
+import socket as sockets
+import threading
+from collections import deque
+from collections.abc import Callable, Container, Sequence, Sized
+from typing import Final
+
+import zmq
+from google.protobuf.message import DecodeError
+
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.catalog.dag_plans import BEGIN
+from ray_sched.core.executing.events import (
+    CallArrived,
+    DepartArrived,
+    Event,
+    PinArrived,
+    ScheduleArrived,
+    TriggerArrived,
+    UnpinArrived,
+)
+from ray_sched.errors import BadMessageError
+from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.codec import check_names, parse, parse_text
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import EXECUTOR, Layout
+from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
+from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, receive
+
+logger = logging.getLogger(__name__)
+
+BATCH: Final = 200
+"""Messages that are received from one port before the next port is read."""
+LARGE_BYTES: Final = 1 << 16
+"""Parsing a larger message takes long. So earlier messages are handled first."""
+MAX_USER_MESSAGES: Final = 100_000
+"""User messages that `take_messages` receives at most."""
+HANDOVER_S: Final = 1.0
+"""How long to wait for another thread to stop receiving. It stops after the current message."""
+HOLDERS: Final = "another executor with this thread id on the same address, or one that is still stopping,"
+
+EVENTS: Final = int(zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+"""The events that a socket's monitor reports."""
+MAX_PEERS: Final = 1000
+"""Addresses that are remembered for each port."""
+
+
+class Receiver:
+    """Binds seven ports, and receives in the thread that calls `receive`.
+
+    Only one thread receives at a time. The socket of user messages has a lock of its own, because functions
+    also read it.
+
+    Args:
+        begin: Adds calls to the journal, and returns their numbers. This happens before their events are
+            emitted. The second argument is whether callers can send them again if they do not start here.
+        inbox: Gets the user messages, as bytes.
+        emit: Gets all other events.
+        max_message_bytes: The connection of a sender is closed if its message is larger.
+        max_control_bytes: The same for pins, unpins and departures.
+
+    Raises PortTakenError or ConfigError if a port cannot be bound.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        ip: str,
+        tid: int,
+        layout: Layout,
+        begin: Callable[[Sequence[Destination], bool], Sequence[int]],
+        inbox: deque[bytes],
+        emit: Callable[[Event], None],
+        *,
+        max_message_bytes: int,
+        max_control_bytes: int,
+        max_name_bytes: int,
+        keys: Keys | None = None,
+    ) -> None:
+        self.bad_messages = 0
+        self.reconnections = 0
+        """How often a known address has connected again to a port for calls."""
+        self._max_name_bytes = max_name_bytes
+        self._begin = begin
+        self._inbox = inbox
+        self._emit = emit
+        self._warnings = RateLimitedWarnings(logger)
+        self._receiving = threading.Lock()
+        """The thread that receives holds it."""
+        self._is_wanted = False
+        """Whether another thread waits for that lock."""
+        self._stands_in = False
+        """Whether another thread handles the events meanwhile."""
+        self._reading_messages = threading.Lock()
+        self._closed = False
+        self._wake = Waker()
+        self._takers: dict[Socket, Callable[[bytes], None]] = {}
+        self._monitors: dict[Socket, Connections] = {}
+        """The monitors of the ports for calls."""
+        self._calls: list[Socket] = []
+        self._work: list[Socket] = []
+        """All sockets except that of user messages, which is always read."""
+        self._messages: zmq.Socket[bytes]
+        """The socket of user messages."""
+        self._messages_changed = select.epoll()
+        """Says whether something happened to that socket since it was read."""
+        self._has_user_messages = False
+        """Whether the socket was not read until it was empty."""
+        self._received = 0
+        """Messages since `receive` was called."""
+        self._large: deque[tuple[Socket, list[bytes]]] = deque()
+        """Large messages. Each is parsed in a `receive` of its own."""
+        self._process = os.getpid()
+        self._left: dict[Socket, None] = {}
+        """Sockets with messages that were not wanted when they arrived."""
+        self._readiness: Readiness | None = None
+        work: dict[int, Callable[[bytes], None]] = {
+            layout.schedule: self._on_schedule,
+            layout.trigger: self._on_trigger,
+            layout.call: self._on_call,
+        }
+        # The order in which ports are read: if both an unpin and a pin are there, the unpin was sent first.
+        control: dict[int, Callable[[bytes], None]] = {
+            layout.unpin: self._on_unpin,
+            layout.pin: self._on_pin,
+            layout.depart: self._on_depart,
+            layout.user_message: inbox.append,
+        }
+        ports = {getattr(layout, port.purpose): port for port in EXECUTOR}
+        try:
+            for base, take in {**work, **control}.items():
+                socket = bind_pull(
+                    context,
+                    ip,
+                    layout.port(base, tid),
+                    HOLDERS,
+                    max_message_bytes=max_control_bytes if ports[base].is_small else max_message_bytes,
+                    keys=keys,
+                    admits=ports[base].admits,
+                )
+                self._takers[socket] = take
+                if base == layout.user_message:
+                    self._messages = socket
+                    self._messages_changed.register(int(socket.getsockopt(zmq.FD)), select.EPOLLIN)
+                else:
+                    self._work.append(socket)
+                    if base in work:
+                        self._calls.append(socket)
+                if base in (layout.call, layout.schedule):
+                    self._monitors[socket.get_monitor_socket(EVENTS)] = Connections()
+            self._order = {
+                socket: position for position, socket in enumerate([*self._takers, *self._monitors])
+            }
+            self._readiness = Readiness(self._order, self._wake)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def closed(self) -> bool:
+        """Whether the ports are closed."""
+        return self._closed
+
+    def wake(self) -> None:
+        """Make a thread that receives return soon. Any thread may call this."""
+        self._wake.wake()
+
+    def receive(self, timeout_s: float, *, calls: bool, control: bool, pending: Sized = ()) -> None:
+        """Wait for messages, and emit their events. May return earlier without any.
+
+        If another thread stands in, this makes it stop. That thread may have added events to `pending`: then
+        this does not wait. Without `calls` or `control`, messages of that kind stay in their sockets, and
+        later with their senders.
+        """
+        if not self._receiving.acquire(blocking=False):
+            self._is_wanted = True
+            self.wake()
+            stopped = self._receiving.acquire(timeout=HANDOVER_S)
+            self._is_wanted = False
+            if not stopped:
+                return
+        try:
+            if self._large:
+                self._handle(*self._large.popleft())
+            elif not pending:
+                self._receive(timeout_s, calls, control)
+        finally:
+            self._receiving.release()
+
+    def stand_in(self, timeout_s: float, *, calls: bool, control: bool) -> None:
+        """Receive for a busy thread, until a thread calls `receive`."""
+        if self._is_wanted or not self._receiving.acquire(blocking=False):
+            return
+        self._stands_in = True
+        try:
+            while self._large:
+                self._handle(*self._large.popleft())
+            self._receive(timeout_s, calls, control)
+        finally:
+            self._stands_in = False
+            self._receiving.release()
+
+    def take_messages(self) -> None:
+        """Move the user messages that have arrived to the inbox. Any thread may call this.
+
+        Does nothing in a process that a function has forked, because ZeroMQ sockets would block there.
+        """
+        if os.getpid() != self._process:
+            return
+        with self._reading_messages:
+            # This takes a fifth of the time of asking the socket.
+            if not self._closed and (self._has_user_messages or self._messages_changed.poll(0)):
+                with contextlib.suppress(zmq.ContextTerminated):
+                    self._has_user_messages = not self._receive_user_messages(MAX_USER_MESSAGES)
+
+    def _receive(self, timeout_s: float, calls: bool, control: bool) -> None:
+        if self._closed:
+            return
+        assert self._readiness is not None
+        unwanted = () if calls and control else self._calls if control else self._work
+        for socket in [*self._left]:
+            if socket not in unwanted:
+                del self._left[socket]
+                self._readiness.check(socket)
+        self._received = 0
+        sockets, woken = self._readiness.wait(timeout_s)
+        if not woken and not sockets and timeout_s:
+            self._readiness.check_all()  # in case an event was missed
+        try:
+            self._read(sockets, unwanted)
+        except BaseException:
+            self._readiness.check_all()  # unread sockets are not reported again
+            raise
+
+    def _read(self, sockets: list[Socket], unwanted: Container[Socket]) -> None:
+        """Receive from these sockets, except from unwanted ones."""
+        assert self._readiness is not None
+        if len(sockets) > 1:
+            sockets.sort(key=self._order.__getitem__)
+        for socket in sockets:
+            if socket in unwanted:
+                if has_message(socket):  # this resets its descriptor
+                    self._left[socket] = None
+                continue
+            if socket is self._messages:
+                with self._reading_messages:
+                    is_empty = self._receive_user_messages(BATCH)
+                    self._has_user_messages = not is_empty
+            elif socket in self._takers:
+                is_empty = self._receive_batch(socket)
+            else:
+                is_empty = self._on_connections(socket)
+            if not is_empty:
+                self._readiness.check(socket)
+
+    def _receive_batch(self, socket: Socket) -> bool:
+        """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
+        for number in range(BATCH):
+            try:
+                if number == 1 and not has_message(socket):
+                    return True
+                parts = receive(socket)
+            except zmq.Again:
+                return True
+            self._received += 1
+            if self._received > 1 and len(parts[0]) > LARGE_BYTES and not self._stands_in:
+                self._large.append((socket, parts))
+                return False
+            self._handle(socket, parts)
+            if self._is_wanted:
+                return False
+        return False
+
+    def _receive_user_messages(self, limit: int) -> bool:
+        """As `_receive_batch`. The caller holds `_reading_messages`."""
+        for _ in range(limit):
+            try:
+                parts = receive(self._messages)
+            except zmq.Again:
+                return True
+            self._handle(self._messages, parts)
+        return False
+
+    def _handle(self, socket: Socket, parts: list[bytes]) -> None:
+        try:
+            if len(parts) != 1:
+                raise BadMessageError(f"a message of {len(parts)} parts: send one")
+            self._takers[socket](parts[0])
+        except (BadMessageError, DecodeError) as error:
+            self.bad_messages += 1
+            self._warnings.add("A message was dropped", error)
+
+    def close(self) -> None:
+        """Close the ports, also if the context is ending. May be called again."""
+        self.wake()
+        with self._receiving, self._reading_messages:
+            if self._closed:
+                return
+            self._closed = True
+            for socket in [*self._takers, *self._monitors]:
+                with contextlib.suppress(zmq.ContextTerminated):
+                    socket.disable_monitor()
+                socket.close(0)
+            if self._readiness is not None:
+                self._readiness.close()
+            self._messages_changed.close()
+            self._wake.close()
+
+    def _on_connections(self, monitor: Socket) -> bool:
+        """Count reconnections. Messages may have been lost when the old connection broke."""
+        for _ in range(BATCH):
+            try:
+                event = receive(monitor)[0]
+            except zmq.Again:
+                return True
+            self.reconnections += self._monitors[monitor].is_reconnection(event)
+        return False
+
+    def _on_schedule(self, message: bytes) -> None:
+        schedule = parse(cb.DagSchedule, message)
+        self._check(message, schedule.id, schedule.output_key, schedule.target_function, schedule.dag.name)
+        answer_to = Destination.of_error(schedule)
+        is_first = schedule.whole or BEGIN in schedule.triggers
+        [entry] = self._begin([answer_to], is_first and bool(answer_to.reply_to))
+        self._emit(ScheduleArrived(schedule, entry, answer_to))
+
+    def _on_trigger(self, message: bytes) -> None:
+        trigger = parse(cb.DagTrigger, message)
+        self._check(message, trigger.id, trigger.target_function, trigger.source)
+        self._emit(TriggerArrived(trigger))
+
+    def _on_call(self, message: bytes) -> None:
+        call = parse(cb.FunctionCall, message)
+        if call.name or not call.calls:
+            self._take_call(call, message)
+            return
+        messages = call.calls[:]
+        calls = [*map(cb.FunctionCall.FromString, messages)]
+        if max(map(len, messages)) > self._max_name_bytes or not all(
+            [each.reply_to and not each.cancel for each in calls]
+        ):
+            for each, body in zip(calls, messages, strict=True):
+                self._take_call(each, body)
+            return
+        destinations = [*map(Destination.of_call, calls)]
+        for event in map(CallArrived, calls, self._begin(destinations, True), destinations):
+            self._emit(event)
+
+    def _take_call(self, call: cb.FunctionCall, message: bytes) -> None:
+        if len(message) > self._max_name_bytes:
+            self._check(message, call.id, call.response_key, call.name)
+        answer_to = Destination.of_call(call)
+        entry = 0 if call.cancel else self._begin([answer_to], bool(answer_to.reply_to))[0]
+        self._emit(CallArrived(call, entry, answer_to))
+
+    def _on_pin(self, message: bytes) -> None:
+        pin = parse(internal.PinFunction, message)
+        self._check(message, pin.name, pin.request)
+        self._emit(PinArrived(pin))
+
+    def _on_unpin(self, message: bytes) -> None:
+        self._emit(UnpinArrived(parse_text("function name", message)))
+
+    def _check(self, message: bytes, *names: str) -> None:
+        """Raise BadMessageError if a name is too long: names are kept for a while."""
+        if len(message) > self._max_name_bytes:  # a name is never longer than its message
+            check_names(self._max_name_bytes, *names)
+
+    def _on_depart(self, message: bytes) -> None:
+        self._emit(DepartArrived(is_message=True))
+
+
+class Connections:
+    """The IP addresses that have connected to a port, from the events of its monitor.
+
+    Only connections with a ZeroMQ handshake count, because some programs only check whether the port is open.
+    The event of a handshake does not say which connection it belongs to: the oldest one without a handshake
+    is taken.
+    """
+
+    def __init__(self) -> None:
+        self._accepted: dict[int, str] = {}
+        self._peers: dict[str, None] = {}
+
+    def is_reconnection(self, message: bytes) -> bool:
+        """Return whether the event is that a known address has connected again."""
+        event, descriptor = MONITOR_EVENT.unpack(message)
+        if event == zmq.EVENT_ACCEPTED:
+            self._accepted[descriptor] = _peer_of(descriptor)
+        elif event == zmq.EVENT_DISCONNECTED:
+            self._accepted.pop(descriptor, None)
+        elif self._accepted:
+            peer = self._accepted.pop(next(iter(self._accepted)))
+            if peer in self._peers or not peer:
+                return True
+            if len(self._peers) < MAX_PEERS:
+                self._peers[peer] = None
+        return False
+
+
+def _peer_of(descriptor: int) -> str:
+    """Return the IP address at the other end of a connection; "" if it is closed."""
+    connection = None
+    try:
+        connection = sockets.socket(fileno=descriptor)
+        return str(connection.getpeername()[0])
+    except OSError:
+        return ""
+    finally:
+        if connection is not None:
+            connection.detach()  # ZeroMQ closes the descriptor

@@ -1,0 +1,1 @@
+"""An executor's process: its memory and its children."""

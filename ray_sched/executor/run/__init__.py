@@ -1,0 +1,1 @@
+"""How an executor runs functions, and stops them."""

@@ -1,0 +1,237 @@
+"""Runs the calls of async functions side by side, in an event loop with a thread of its own.
+
+1. A call counts as the executor's load until it waits for the first time.
+2. With `executor.max_async_calls` calls of one depth, only deeper calls have room (see `runtime/nesting.py`).
+3. The process belongs to one program at a time (see `program_modules.py`). Each step of a task gives it to
+   the task's program. So tasks pause while a plain function of another program runs. Such a function starts
+   only if it is known to be short. Otherwise the executor takes no further calls until its tasks have ended.
+4. A call is stopped by cancelling its task. The process ends only if the task does not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from ray_sched.core.executing.events import CallRequest
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.errors import RaySchedError
+from ray_sched.executor.code.program_modules import Programs, State
+from ray_sched.executor.run.calling import Failed, StoppedError
+from ray_sched.runtime import nesting
+
+SHORT_S: Final = 0.01
+STOP_S: Final = 5.0
+"""Time that a cancelled task has to end."""
+SHORTEST_RUN_S: Final = 0.0002
+"""What it takes to start and end a task."""
+
+
+@dataclass(eq=False)
+class AsyncCall:
+    request: CallRequest
+    state: State
+    began: float
+    finish: Callable[[Any], None] | None
+    """Sends the result, or a `Failed`. None when that is done."""
+    task: asyncio.Task[Any] | None = None
+    stopped_at: float = math.inf
+
+
+_state: contextvars.ContextVar[State | None] = contextvars.ContextVar("state", default=None)
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    step: Callable[..., None]
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+        """Tasks take each step through this method."""
+        return super().call_soon(self.step, callback, *args, context=context)
+
+
+class AsyncCalls:
+    """Only the thread that holds `lock` may call its methods, except for `wait_for`.
+
+    `on_change` is called with the lock when the load has changed.
+    """
+
+    def __init__(
+        self,
+        lock: threading.Lock,
+        load: ExecutorLoad,
+        programs: Programs | None,
+        limit: int,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.all: dict[AsyncCall, None] = {}
+        self.starting = 0
+        """The calls that have not waited yet."""
+        self.ended_at = 0.0
+        self.is_busy: Callable[[], bool] = lambda: False
+        """Returns whether a plain function runs."""
+        self._load = load
+        self._programs = programs
+        self._limit = limit
+        self._on_change = on_change
+        self._by_depth: Counter[int] = Counter()
+        self._is_closed = False
+        self._loop: _Loop | None = None
+        self._thread: threading.Thread | None = None
+        self._changed = threading.Condition(lock)
+        self._stepping: State | None = None
+        self._switching = 0
+        """Threads that wait until they may give the process to another program."""
+        if programs is not None:
+            programs.before_change = self._await_step
+
+    def start(
+        self, request: CallRequest, work: Coroutine[Any, Any, Any], finish: Callable[[Any], None]
+    ) -> None:
+        """Start a task. `finish` gets its result, or a `Failed`, with the lock."""
+        loop, context = self._running_loop(), self._context()
+        call = AsyncCall(request, context[_state] or (None, {}), time.monotonic(), finish)
+        self.all[call] = None
+        self.starting += 1
+        self._count(request.depth, 1)
+
+        def begin() -> None:
+            call.task = loop.create_task(work)
+            call.task.add_done_callback(lambda task: self._on_done(call, task))
+            loop.call_soon(self._on_started)
+
+        loop.call_soon_threadsafe(begin, context=context)
+
+    def wait_for(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine for a function that cannot go on without its result. The caller has no lock."""
+        with self._changed:
+            loop, context = self._running_loop(), self._context()
+        with nesting.waiting():
+            done: concurrent.futures.Future[Any] = context.run(asyncio.run_coroutine_threadsafe, work, loop)
+            return done.result()
+
+    def admits(self, function: str) -> bool:
+        """Return whether a plain function of the present program may start: see rule 3."""
+        programs = self._programs
+        if programs is None or self._load.usual_s(function) < SHORT_S:
+            return True
+        if all(programs.is_in(*call.state) for call in self.all):
+            return True
+        self._is_closed = True
+        self._count(0, 0)
+        return False
+
+    def stop(self, call: AsyncCall, error: StoppedError) -> None:
+        """Answer a call with an error, and cancel its task."""
+        finish, call.finish = call.finish, None
+        if finish is not None:
+            call.stopped_at = time.monotonic()
+            self._running_loop().call_soon_threadsafe(lambda: call.task and call.task.cancel())
+            finish(Failed(error))
+
+    def is_stuck(self, call: AsyncCall, now: float) -> bool:
+        """Return whether a stopped call goes on, and not because another call keeps it from ending."""
+        if call.finish is None and self._stepping is not None and self._stepping is not call.state:
+            call.stopped_at = now
+        return now - call.stopped_at > STOP_S and not self.is_busy()
+
+    def close(self) -> None:
+        """Send no further results. The calls stay in the journal."""
+        for call in self.all.copy():
+            call.finish = None
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.call_soon_threadsafe(loop.stop)
+
+    def _count(self, depth: int, added: int) -> None:
+        self._by_depth[depth] += added
+        self._is_closed &= bool(self.all)
+        full = [depth + 1 for depth, number in self._by_depth.items() if number >= self._limit]
+        self._load.async_depth = max(full, default=int(self._is_closed))
+
+    def _context(self) -> contextvars.Context:
+        context = contextvars.copy_context()
+        context.run(_state.set, (None, {}) if self._programs is None else self._programs.state)
+        if (function := nesting.current()) is not None:
+            context.run(nesting.caller.set, replace(function, make_room=self._refuse_blocking))
+        return context
+
+    def _refuse_blocking(self) -> AbstractContextManager[None]:
+        if threading.current_thread() is self._thread:
+            raise RaySchedError(
+                "an async function must not block while it waits for another call: use await or async for, "
+                "or wait in asyncio.to_thread"
+            )
+        return contextlib.nullcontext()
+
+    def _running_loop(self) -> _Loop:
+        if self._loop is None:
+            self._loop = _Loop()
+            self._loop.step = self._step
+            self._thread = threading.Thread(
+                target=self._run, args=(self._loop,), name="executor-async", daemon=True
+            )
+            self._thread.start()
+        return self._loop
+
+    def _await_step(self) -> None:
+        if self._stepping is not None:
+            self._switching += 1
+            self._changed.wait_for(lambda: self._stepping is None)
+            self._switching -= 1
+
+    # --- in the loop's thread ---
+
+    def _run(self, loop: _Loop) -> None:
+        while self._loop is loop:
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):  # the task has them as its error, too
+                loop.run_forever()
+        loop.close()
+
+    def _step(self, callback: Callable[..., None], *args: Any) -> None:
+        state, programs = _state.get(), self._programs
+        with self._changed:
+            if state is not None and programs is not None:
+                while self._switching or (self.is_busy() and not programs.is_in(*state)):
+                    self._changed.wait(SHORT_S / 10)
+                programs.enter(*state)
+            self._stepping = state
+        try:
+            callback(*args)
+        finally:
+            with self._changed:
+                self._stepping = None
+                self._changed.notify_all()
+
+    def _on_started(self) -> None:
+        with self._changed:
+            self.starting -= 1
+            self._on_change()
+
+    def _on_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
+        try:
+            result = task.result()
+        except BaseException as error:
+            result = Failed(error)
+        with self._changed:
+            finish, call.finish = call.finish, None
+            try:
+                if finish is not None:
+                    finish(result)
+            finally:
+                del self.all[call]
+                self._count(call.request.depth, -1)
+                self.ended_at = now = time.monotonic()
+                self._load.ran(
+                    call.request.function, max((now - call.began) / self._limit, SHORTEST_RUN_S), now
+                )
+                self._on_change()

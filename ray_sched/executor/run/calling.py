@@ -1,0 +1,202 @@
+"""How functions are called, and what becomes of their results.
+
+In the original Cloudburst, a function that returns a tuple gives the next function several arguments. Plain
+functions (see `client.functions.plain`) get and return tuples as they are.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import time
+from collections.abc import Callable, Sequence
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ray_sched.errors import BadMessageError
+from ray_sched.runtime.remote_errors import parts_of
+from ray_sched.wire import cloudburst_pb2 as cb
+
+T = TypeVar("T")
+UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))
+"""What generators and async functions return."""
+MAX_SHOWN: Final = 40
+"""Characters of a text that the page shows."""
+_NUMBERS: Final = (float, bool, type(None))
+
+
+class StoppedError(Exception):
+    """The call was cancelled, or has reached its time limit."""
+
+    def __init__(self, reason: str, cause: cb.RemoteError.Cause) -> None:
+        super().__init__(reason)
+        self.cause = cause
+
+
+class Failed:
+    """Stands for arguments or a result that could not be made."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
+class WholeTuple(NamedTuple):
+    """A tuple from a plain function. The next function gets it as one argument."""
+
+    result: tuple[Any, ...]
+
+
+class BadArgumentsError(BadMessageError):
+    """The function does not take these arguments."""
+
+
+def is_plain(function: Callable[..., Any]) -> bool:
+    """Return whether the function gets and returns tuples as they are."""
+    return getattr(function, "is_plain", False) is True
+
+
+def call(
+    function: Callable[..., Any],
+    library: object,
+    arguments: list[Any],
+    keywords: Sequence[str] = (),
+    is_checked: bool = False,
+) -> Any:
+    """Return the function's result, or a `Failed`.
+
+    `keywords` are the names of the last arguments. With `is_checked`, wrong arguments are a
+    BadArgumentsError.
+    """
+    try:
+        if not keywords:
+            result = function(library, *arguments)
+        else:
+            positional, named = _split(arguments, keywords)
+            result = function(library, *positional, **named)
+    except TypeError as error:
+        return Failed((is_checked and _bad_arguments(function, library, arguments, keywords)) or error)
+    except BaseException as error:
+        return Failed(error)
+    return WholeTuple(result) if type(result) is tuple and is_plain(function) else result
+
+
+def call_several(
+    function: Callable[..., Any], library: Any, items: Sequence[tuple[Any, ...]], budget_s: float
+) -> tuple[list[Any], dict[int, tuple[str, bytes, str]], float | None]:
+    """Call a function for items of `Client.map`, until a time is over.
+
+    Return the results, the errors in parts by their positions, and the time that the calls took. The time
+    is None for an async function: its calls run side by side only if each has a message of its own.
+    """
+    results: list[Any] = []
+    errors: dict[int, tuple[str, bytes, str]] = {}
+    if getattr(function, "is_async", False):
+        return results, errors, None
+    if not is_plain(function):
+        items = [*map(_flat, items)]
+    began, run_s, kind = time.monotonic(), 0.0, None
+    for item in items:
+        try:
+            result = function(library, *item)
+            kind = type(result)
+            results.append(library.completed(result) if kind in UNFINISHED else result)
+        except BaseException as error:
+            errors[len(results)] = parts_of(error)
+            results.append(None)
+        run_s = time.monotonic() - began
+        if run_s >= budget_s:
+            break
+    return results, errors, None if kind in (CoroutineType, AsyncGeneratorType) else run_s
+
+
+def call_batch(function: Callable[..., Any], library: object, requests: list[list[Any]]) -> list[Any]:
+    """Call a batching function: each argument is a list with one item for each request, and so is the
+    result."""
+    results = call(function, library, [list(column) for column in zip(*requests, strict=True)])
+    if isinstance(results, Failed):
+        return [results] * len(requests)
+    results = unwrapped(results)
+    given = list(results) if isinstance(results, list) else [results]
+    if len(given) != len(requests):
+        wrong = BadMessageError(f"a batch of {len(requests)} requests gave {len(given)} results")
+        return [Failed(wrong)] * len(requests)
+    return given
+
+
+def _bad_arguments(
+    function: Callable[..., Any], library: object, arguments: list[Any], keywords: Sequence[str]
+) -> BadArgumentsError | None:
+    plain = getattr(function, "function", None) if is_plain(function) else None
+    try:
+        signature = inspect.signature(plain or function)
+    except ValueError:  # some built-in functions have none
+        return None
+    positional, named = _split(arguments, keywords)
+    try:
+        signature.bind(*(() if plain else (library,)), *positional, **named)
+    except TypeError as error:
+        return BadArgumentsError(str(error))
+    return None
+
+
+def _split(arguments: list[Any], keywords: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
+    count = len(arguments) - len(keywords)
+    return arguments[:count], dict(zip(keywords, arguments[count:], strict=True))
+
+
+def spread(arguments: list[Any], values: Sequence[cb.Value]) -> list[Any]:
+    """Return the arguments of a function that is not plain: the items of a tuple are arguments of their
+    own."""
+    return [
+        item
+        for argument, value in zip(arguments, values, strict=True)
+        for item in (argument if type(argument) is tuple and not value.whole else (argument,))
+    ]
+
+
+def unwrapped(result: Any) -> Any:
+    """Return the result as the function returned it."""
+    return result.result if isinstance(result, WholeTuple) else result
+
+
+def arguments_for_next(result: Any, spreads: bool = False) -> tuple[Any, ...]:
+    """Return the arguments that the next function gets. With `spreads`, `spread` is applied to them."""
+    if type(result) is not tuple:
+        return (unwrapped(result),)
+    return _flat(result) if spreads else result
+
+
+def _flat(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(item for each in arguments for item in (each if type(each) is tuple else (each,)))
+
+
+def pickled(convert: Callable[[Any], T], result: Any) -> T:
+    try:
+        return convert(result)
+    except Exception as error:
+        raise BadMessageError(f"the result cannot be pickled: {type(error).__name__}: {error}") from error
+
+
+def in_short(arguments: Sequence[Any], keywords: Sequence[str]) -> str:
+    """Return the first arguments for the page. This runs no code of the user: that could take long."""
+    if len(arguments) == 1 and not keywords:
+        return _short(arguments[0], 1)
+    shown = [_short(argument, 1) for argument in arguments[:8]]
+    if keywords:
+        names = [""] * (len(arguments) - len(keywords)) + [f"{name[:MAX_SHOWN]}=" for name in keywords]
+        shown = [name + text for name, text in zip(names, shown, strict=False)]
+    return ", ".join(shown) + (", ..." if len(arguments) > 8 else "")
+
+
+def _short(value: Any, levels: int) -> str:
+    kind = type(value)
+    if (kind is int and value.bit_length() < 128) or kind in _NUMBERS:
+        return repr(value)
+    if kind in (str, bytes):
+        return repr(value[:MAX_SHOWN]) + "..." * (len(value) > MAX_SHOWN)
+    if levels and kind in (list, tuple, dict):
+        first = itertools.islice(value, 3)
+        items = [_short(each, 0) + (f": {_short(value[each], 0)}" if kind is dict else "") for each in first]
+        opening, closing = repr(kind())[0], repr(kind())[1]
+        return opening + ", ".join(items + ["..."] * (len(value) > 3)) + closing
+    return f"<{kind.__name__}>"

@@ -1,0 +1,102 @@
+"""Requests whose arguments refer to keys that do not exist yet.
+
+They do not occupy the executor: it runs other calls, and perhaps one of them writes the key.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from ray_sched.core.calls.programs import CancelledCalls
+from ray_sched.core.executing.events import DagRequest, KeysExist, Request, TriggerArrived
+from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import cloudburst_pb2 as cb
+
+FIRST_PAUSE_S: Final = 0.002
+"""The first pause between two reads of the missing keys. Each pause is twice as long..."""
+LONGEST_PAUSE_S: Final = 0.1
+"""...up to this, or as long as the read took."""
+
+MAX_WAITING: Final = 100_000
+
+
+class MissingKeys:
+    """Thread-safe.
+
+    Args:
+        resume: Takes the events with which requests go on.
+        stopping: Set when the executor stops.
+        timeout_s: How long a request waits at most; 0: as long as it takes.
+    """
+
+    def __init__(
+        self,
+        kvs: KvsClient,
+        cancelled: CancelledCalls,
+        resume: Callable[[KeysExist | TriggerArrived], None],
+        stopping: threading.Event,
+        timeout_s: float,
+    ) -> None:
+        self._timeout_s = timeout_s
+        self._kvs = kvs
+        self._cancelled = cancelled
+        self._resume = resume
+        self._stopping = stopping
+        self._lock = threading.Lock()
+        self._requests: list[tuple[Request, frozenset[str]]] = []
+        """Each with its missing keys. A thread runs while there are any."""
+        self._pause_s = FIRST_PAUSE_S
+
+    def check(self, request: Request, keys: Sequence[str]) -> None:
+        """Raise TimedOutError if a request has waited for too long, NoResourcesError if too many wait."""
+        if self._is_over(request, time.monotonic()):
+            raise TimedOutError(
+                f"the key {keys[0]!r}, to which an argument refers, did not appear within "
+                f"{self._timeout_s:g} s (executor.reference_timeout_s)"
+            )
+        if len(self._requests) >= MAX_WAITING:
+            raise NoResourcesError(f"{MAX_WAITING} calls wait for keys that their arguments refer to")
+
+    def _is_over(self, request: Request, now: float) -> bool:
+        return bool(self._timeout_s and request.missed_at and now - request.missed_at >= self._timeout_s)
+
+    def wait(self, request: Request, keys: Collection[str]) -> None:
+        """Let a request go on when these keys exist, when it is cancelled, or after the time-out."""
+        with self._lock:
+            self._pause_s = FIRST_PAUSE_S
+            if not self._requests:
+                threading.Thread(target=self._work, name="executor-keys", daemon=True).start()
+            self._requests.append((request, frozenset(keys)))
+
+    def _work(self) -> None:
+        while not self._stopping.wait(self._pause_s):
+            began = time.monotonic()
+            found = self._found({key for _, keys in self._requests.copy() for key in keys})
+            now = time.monotonic()
+            self._pause_s = max(min(2 * self._pause_s, LONGEST_PAUSE_S), now - began)
+            with self._lock:
+                requests, self._requests = self._requests, []
+                for request, keys in requests:
+                    is_cancelled = self._cancelled and self._cancelled.has(request.answer_to.call_id, now)
+                    if keys - found and not is_cancelled and not self._is_over(request, now):
+                        self._requests.append((request, keys - found))
+                    elif isinstance(request, DagRequest) and request.reference.type == cb.MULTIEXEC:
+                        # The function may have run for other triggers meanwhile.
+                        self._resume(TriggerArrived(request.triggers[0]))
+                    else:
+                        self._resume(KeysExist(request))
+                if not self._requests:
+                    return
+
+    def _found(self, keys: set[str]) -> set[str]:
+        """Return which of the keys exist now."""
+        try:
+            return {key for key, lattice in self._kvs.get_many(keys).items() if lattice is not None}
+        except BadMessageError:  # the request with this key gets the error when it reads it
+            return keys
+        except (KvsError, TimedOutError):
+            return set()

@@ -1,0 +1,142 @@
+"""The functions that run on an executor, and what runs while they wait for other calls.
+
+An executor runs one function at a time. If that function calls another one and waits for the result, a new
+thread takes over until the wait ends. It runs only calls that are deeper than all calls that wait here. So
+the deepest call never waits for a shallower one, and there is no deadlock (see `runtime.nesting`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from ray_sched.core.executing.events import Request, Run
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.executor.code.program_modules import Programs, State
+
+
+@dataclass(eq=False, slots=True)
+class RunningFunction:
+    """A function and the requests that it runs for."""
+
+    function: str
+    requests: tuple[Request, ...]
+    depth: int
+    began: float
+    """Seconds of the monotonic clock, as `ends_at`."""
+    ends_at: float
+    """When its time limit is over."""
+    returned: float = 0.0
+    """0 while it runs."""
+    waiting_threads: int = 0
+    """How many of its threads wait for other calls."""
+    waits: int = 0
+    """How often it has begun to wait."""
+
+
+class RunningFunctions:
+    """Only the thread that holds `lock` may change it.
+
+    Args:
+        report: Reports the load to the schedulers.
+        wake: Makes a thread that waits for messages look for other work.
+        work_while: Does the run thread's work while the given condition is true. Called with the lock.
+    """
+
+    def __init__(
+        self,
+        lock: threading.Lock,
+        load: ExecutorLoad,
+        report: Callable[[], None],
+        wake: Callable[[], None],
+        work_while: Callable[[Callable[[], bool]], None],
+        programs: Programs | None = None,
+    ) -> None:
+        self.all: list[RunningFunction] = []
+        """Those that wait are included."""
+        self._lock = lock
+        self._waiting_depths = load.waits
+        self._load = load
+        self._report = report
+        self._wake = wake
+        self._work_while = work_while
+        self._programs = programs
+        self._changed = threading.Condition(lock)
+        """Notified when a function has ended or begins to wait."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a function runs that does not wait for another call."""
+        return len(self.all) > len(self._waiting_depths)
+
+    @property
+    def least_depth(self) -> int:
+        """How deep a call must be to run now."""
+        return self._load.least_depth
+
+    def begin(self, run: Run) -> RunningFunction:
+        """Add a function that starts now."""
+        now, requests = time.monotonic(), run.requests
+        limit_s = max([request.time_limit_s for request in requests])
+        depth = max([request.depth for request in requests])
+        function = RunningFunction(run.function, requests, depth, now, now + limit_s if limit_s else math.inf)
+        self.all.append(function)
+        return function
+
+    def end(self, function: RunningFunction) -> None:
+        """Remove a function that has returned."""
+        self.all.remove(function)
+        if self.all:
+            self._changed.notify_all()
+        if function.waiting_threads:  # it has started threads that still wait
+            self._waiting_depths.remove(function.depth)
+
+    @contextlib.contextmanager
+    def waiting(self, function: RunningFunction) -> Iterator[None]:
+        """Run other calls while a thread of this function waits for a call."""
+        with self._lock:
+            if not function.waiting_threads and function in self.all:
+                function.waits += 1
+                threading.Thread(
+                    target=self._run_others,
+                    args=(function, function.waits),
+                    name="executor-nested",
+                    daemon=True,
+                ).start()
+                self._waiting_depths.append(function.depth)
+                self._report()
+            function.waiting_threads += 1
+            self._changed.notify_all()
+            before = None if self._programs is None else self._programs.state
+        try:
+            yield
+        finally:
+            with self._lock:
+                function.waiting_threads -= 1
+                if not function.waiting_threads and function in self.all:
+                    self._waiting_depths.remove(function.depth)
+                    self._report()
+                    self._wake()  # the thread that took over
+                    self._take_back(function, before)
+
+    def _take_back(self, function: RunningFunction, before: State | None) -> None:
+        """Give the process back to the program of a function that has waited, with its variables. Functions
+        with others end before."""
+        programs = self._programs
+        if programs is not None and before is not None and not programs.is_in(*before):
+            self._changed.wait_for(
+                lambda: all(other is function or other.waiting_threads for other in self.all)
+            )
+            programs.enter(*before)
+
+    def _run_others(self, function: RunningFunction, wait: int) -> None:
+        """Run other calls until this wait of the function ends."""
+        with self._lock:
+            self._work_while(
+                lambda: function.waiting_threads > 0 and function.waits == wait and function in self.all
+            )
+        self._wake()  # events that this thread has received may be for another one now

@@ -1,0 +1,208 @@
+"""The library that functions get as their first argument."""
+
+from __future__ import annotations
+
+import importlib
+import pickle
+from collections import deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Final
+
+from ray_sched.client.connecting import CONNECT_S, reconnect
+from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError
+from ray_sched.executor.state.lattice_values import revealed
+from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import parse_lattice
+from ray_sched.kvs.objects import set_lattice
+from ray_sched.serialization.values import PROTOCOL, dumps, dumps_as_original
+from ray_sched.wire.codec import check_name
+from ray_sched.wire.ports import Layout, tcp
+
+Address = tuple[str, int]
+"""An executor thread: its IP and thread id."""
+_NOT_GIVEN: Final[Any] = object()
+
+
+class UserLibrary:
+    """Gives functions access to the key-value store, and lets them send messages to each other. Thread-safe.
+
+    Args:
+        send: Sends bytes to an address without waiting.
+        inbox: The messages that have arrived.
+        receive: Moves the messages from the socket to the inbox.
+    """
+
+    _is_original = False
+
+    def __init__(
+        self,
+        ip: str,
+        tid: int,
+        layout: Layout,
+        kvs: KvsClient,
+        cache: ValueCache,
+        send: Callable[[str, bytes], None],
+        inbox: deque[bytes],
+        receive: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.executor_ip = ip
+        self.executor_tid = tid
+        self.anna_client = AnnaClient(kvs)
+        self._layout = layout
+        self._kvs = kvs
+        self._cache = cache
+        self._state = State(kvs, lambda: reconnect("", CONNECT_S))
+        self._send = send
+        self._inbox = inbox
+        self._receive = receive
+        self.completed: Callable[[Any], Any] = lambda result: result
+        """Returns the items of a generator, and the result of a coroutine. For the functions of DAGs."""
+
+    def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
+        """Return the value of a key, or None. For a list of keys, return a dictionary.
+
+        Without `deserialize`, values are the stored bytes. Raises TimedOutError or KvsError if the store does
+        not answer, and BadMessageError if a value does not load.
+        """
+        values: dict[str, Any] = {}
+        for key, lattice in self._cache.get_many(dict.fromkeys(_keys_in(ref), deserialize)).items():
+            values[key] = None if lattice is None else revealed(lattice, deserialize, self._is_original)
+            if deserialize:
+                self._cache.keep(key, lattice, values[key])
+        return values if isinstance(ref, list) else values[ref]
+
+    def put(self, key: str = _NOT_GIVEN, value: Any = _NOT_GIVEN, *, ref: str = _NOT_GIVEN) -> Any:
+        """Store a value, and return True; in a function of an original client, `{key: True}`.
+
+        `ref` is the original name of `key`. Raises as `get` does, what pickling the value raises, and
+        LatticeMismatchError if the key holds a counter or a set.
+        """
+        if value is _NOT_GIVEN or (key is _NOT_GIVEN) == (ref is _NOT_GIVEN):
+            raise TypeError("put takes one key and a value: put(key, value)")
+        return self._put(check_name("a key", ref if key is _NOT_GIVEN else key), value)
+
+    def _put(self, key: str, value: Any) -> Any:
+        self._kvs.put_bytes(key, dumps(value))
+        return True
+
+    def read(self, key: str) -> Any:
+        """As `get`, but raises KeyMissingError if the key does not exist."""
+        value = self.get(key)
+        if value is None and self._kvs.get(key) is None:
+            raise KeyMissingError(f"the key-value store has no key {key!r}")
+        return value
+
+    def counter(self, key: str) -> Counter:
+        """Return a shared counter, as `Client.counter` does. `set` and `dict` are similar."""
+        return Counter(self._state, key)
+
+    def set(self, key: str) -> SharedSet:
+        return SharedSet(self._state, key)
+
+    def dict(self, key: str) -> SharedDict:
+        return SharedDict(self._state, key)
+
+    def getid(self) -> Address:
+        """Return this executor's IP address and thread id."""
+        return self.executor_ip, self.executor_tid
+
+    def send(self, dest: Address, bytestr: bytes) -> None:
+        """Send a message to the function that runs on another executor, without waiting.
+
+        Raises NoResourcesError if that executor's queue is full, BadMessageError if `dest` is invalid.
+        """
+        if not isinstance(dest, tuple | list) or len(dest) != 2:
+            raise BadMessageError(
+                f"{dest!r} is not the address of an executor: give (ip, thread id), as `getid` returns it"
+            )
+        ip, tid = dest
+        message = pickle.dumps((self.getid(), bytestr), protocol=PROTOCOL)
+        self._send(tcp(ip, self._layout.port(self._layout.user_message, int(tid))), message)
+
+    def recv(self) -> list[tuple[Address, bytes]]:
+        """Return the messages that have arrived since the last call, the oldest first, without waiting.
+
+        Raises BadMessageError if one of them is not from a function. That message is removed.
+        """
+        messages: list[tuple[Address, bytes]] = []
+        self._receive()
+        while True:
+            try:
+                raw = self._inbox.popleft()
+            except IndexError:
+                return messages
+            try:
+                (ip, tid), content = pickle.loads(raw)
+            except Exception as error:
+                raise BadMessageError(f"{len(raw)} bytes are not a user message: {error}") from error
+            messages.append(((ip, tid), content))
+
+    def close(self) -> None:
+        """Drop the messages that have arrived. The library stays usable."""
+        self._receive()
+        self._inbox.clear()
+
+
+class OriginalLibrary(UserLibrary):
+    """What functions get that original clients have registered. The sets that they put at one key unite."""
+
+    _is_original = True
+
+    def __init__(self, library: UserLibrary) -> None:
+        self.__dict__ = library.__dict__
+
+    def _put(self, key: str, value: Any) -> Any:
+        if not isinstance(value, set):
+            # Empty bytes are pickled, because an empty value stands for a deleted key.
+            self._kvs.put_bytes(key, dumps_as_original(value) or dumps(value))
+            return {key: True}
+        try:
+            self._kvs.put(key, set_lattice(value, as_original=True))
+        except LatticeMismatchError:  # the key holds a plain value, perhaps a set of one of our clients
+            held = self.get(key)
+            members = held | value if isinstance(held, (set, frozenset)) else value
+            self._kvs.put_many({key: set_lattice(members, as_original=True)}, replaces=True)
+        return {key: True}
+
+
+class AnnaClient:
+    """Reads and writes the lattices of Anna's Python package `anna`, as its client does."""
+
+    def __init__(self, kvs: KvsClient) -> None:
+        self._kvs = kvs
+
+    def get(self, keys: str | list[str]) -> dict[str, Any]:
+        """Return the lattice of each key, or None. Raises as `UserLibrary.get` does, and ImportError."""
+        try:
+            anna = importlib.import_module("anna.base_client").BaseAnnaClient
+        except ImportError as error:
+            raise ImportError(
+                f"anna_client.get needs Anna's Python package ({error}): install it where the executors run, "
+                "or use the library's `get`"
+            ) from error
+        found: dict[str, Any] = dict(self._kvs.get_many(_keys_in(keys)))
+        for key, lattice in found.items():
+            if lattice is not None:  # the package has no public way from a message to a lattice
+                message = SimpleNamespace(lattice_type=lattice.type, payload=lattice.serialize())
+                found[key] = anna._deserialize(None, message)
+        return found
+
+    def put(self, keys: str | list[str], values: Any) -> dict[str, bool]:
+        """Merge a lattice into the value of each key. Raises as `UserLibrary.put` does."""
+        lattices = {}
+        for key, value in zip(_keys_in(keys), values if isinstance(values, list) else [values], strict=False):
+            if not hasattr(value, "serialize"):
+                raise BadMessageError(
+                    f"a {type(value).__name__} is not a lattice of Anna: store it with the library's `put`"
+                )
+            message, lattice_type = value.serialize()
+            lattices[key] = parse_lattice(lattice_type, message.SerializeToString())
+        self._kvs.put_many(lattices)
+        return dict.fromkeys(lattices, True)
+
+
+def _keys_in(keys: str | list[str]) -> list[str]:
+    return [check_name("a key", key) for key in (keys if isinstance(keys, list) else [keys])]

@@ -1,0 +1,57 @@
+"""The folder for files that outlive a process, but not the machine's next start."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shutil
+import stat
+import tempfile
+from pathlib import Path
+
+from ray_sched.blobs.shared_memory import address_path
+from ray_sched.config import Config
+from ray_sched.errors import ConfigError
+
+
+def runtime_file(config: Config, name: str) -> Path:
+    """Raises ConfigError, as `runtime_folder` does."""
+    name = re.sub(r"[^\w.-]", "_", f"{config.group_name}-{name}")
+    return runtime_folder(config.executor.runtime_dir) / name
+
+
+def runtime_folder(configured: str = "") -> Path:
+    """Return the configured folder or this user's default one; create it with mode 0700 if it is missing.
+
+    Raises ConfigError if others can write to it: they could replace files and sockets.
+    """
+    folder = Path(configured or Path(tempfile.gettempdir(), f"ray_sched-{os.getuid()}")).expanduser()
+    if not folder.is_absolute():
+        raise ConfigError(f"executor.runtime_dir: {configured!r} is not an absolute path")
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        found = folder.lstat()
+    except OSError as error:
+        raise ConfigError(f"executor.runtime_dir: cannot use {folder}: {error}") from error
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
+        raise ConfigError(
+            f"executor.runtime_dir: {folder} is not a folder of this user; remove it, or choose another one"
+        )
+    if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise ConfigError(
+            f"executor.runtime_dir: others may write to {folder}; use chmod go-w, or choose another one"
+        )
+    return folder
+
+
+def remove_files(config: Config) -> None:
+    """Remove what a killed group has left for its next start, here and in shared memory."""
+    files = [*runtime_folder(config.executor.runtime_dir).glob(f"{config.host}-*")]
+    for ending in ("", ":*"):
+        files += map(Path, glob.glob(address_path("*", config.host + ending)))
+    for file in files:
+        if file.is_dir():
+            shutil.rmtree(file, ignore_errors=True)
+        else:
+            file.unlink(missing_ok=True)

@@ -1,0 +1,33 @@
+"""Keeps the former names of modules that stored pickles, or policies of other packages, refer to."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+MOVED: Final = {
+    "ray_sched.client.closures": "ray_sched.client.uploads.closures",
+    "ray_sched.client.large_variables": "ray_sched.code.large_variables",
+    "ray_sched.client.nesting": "ray_sched.runtime.nesting",
+    "ray_sched.client.remote_errors": "ray_sched.runtime.remote_errors",
+    "ray_sched.cluster.own_group": "ray_sched.cluster.launch.own_group",
+    "ray_sched.core.executor": "ray_sched.core.placement.executor",
+    "ray_sched.core.executor_pool": "ray_sched.core.placement.executor_pool",
+    "ray_sched.core.executor_table": "ray_sched.core.placement.executor_table",
+}
+
+
+class FormerNames:
+    """Finds and loads modules for `sys.meta_path`: a former name gives the very module that has moved."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])

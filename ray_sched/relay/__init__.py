@@ -1,0 +1,1 @@
+"""The relay, for clients that accept no connections."""

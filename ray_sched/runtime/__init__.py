@@ -1,0 +1,1 @@
+"""What clients and executors share while a call runs: the running function, errors and spans."""

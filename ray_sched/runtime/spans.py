@@ -1,0 +1,74 @@
+"""OpenTelemetry spans of calls, where opentelemetry-api is installed and a tracer provider is set.
+
+A call carries its span's context to the executor, as W3C's `traceparent`, a space, and the time when it was
+sent in nanoseconds of Unix time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from typing import Any, Final
+
+from ray_sched.runtime.remote_errors import title
+
+try:
+    from opentelemetry import trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+except ImportError:
+    trace = None  # type: ignore[assignment]
+
+_NAME: Final = "ray_sched"
+_HAS_VARIABLE: Final = "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
+OnError = Callable[[BaseException], None]
+
+
+def are_on() -> bool:
+    """Return whether this program records spans."""
+    # Without a provider, `get_tracer_provider` looks at the environment each time, which is slow.
+    if trace is None or (getattr(trace, "_TRACER_PROVIDER", True) is None and not _HAS_VARIABLE):
+        return False
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+
+
+def of_call(what: str, future: Future[Any]) -> str:
+    """Begin the span of a call, which ends with its future. Return what the call carries; "" without traces,
+    as with OTEL_SDK_DISABLED."""
+    span = trace.get_tracer(_NAME).start_span(f"call {what}", kind=trace.SpanKind.CLIENT)
+    future.add_done_callback(lambda _: span.end())
+    carrier: dict[str, str] = {}
+    TraceContextTextMapPropagator().inject(carrier, trace.set_span_in_context(span))
+    return carried(carrier["traceparent"]) if carrier else ""
+
+
+def carried(traceparent: str) -> str:
+    """Return what a call carries whose caller has this context."""
+    return f"{traceparent} {time.time_ns()}"
+
+
+def of_run(function: str, context: str, is_first: bool) -> AbstractContextManager[OnError | None]:
+    """Return the span of a run, in which the function is called; before the first one, also that of its wait.
+
+    The span takes an error that the function raised. There is none for a call without a context.
+    """
+    return _run(function, context, is_first) if context and are_on() else contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _run(function: str, context: str, is_first: bool) -> Iterator[OnError]:
+    traceparent, _, sent_ns = context.partition(" ")
+    parent = TraceContextTextMapPropagator().extract({"traceparent": traceparent})
+    tracer = trace.get_tracer(_NAME)
+    if is_first and sent_ns.isdecimal():
+        tracer.start_span("queue", parent, start_time=int(sent_ns)).end()
+    with tracer.start_as_current_span(f"run {title(function)}", parent, kind=trace.SpanKind.SERVER) as span:
+
+        def on_error(error: BaseException) -> None:
+            span.record_exception(error)
+            span.set_status(trace.StatusCode.ERROR, type(error).__name__)
+
+        yield on_error

@@ -1,0 +1,1 @@
+"""How objects become bytes, and which modules travel with them."""

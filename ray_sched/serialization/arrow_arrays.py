@@ -1,0 +1,129 @@
+"""Reads the arrays of original Cloudburst clients, which `pyarrow.serialize` has written.
+
+pyarrow no longer has that function, but it can still read the parts of its format:
+
+1. 16 bytes of counts. The third 32-bit word is the number of arrays.
+2. A stream of one record batch, which describes the object. It is a tree of unions, whose fields are named
+   after the numbers of Python's types. An object of another type is a dictionary: `_pytype_` and `data`.
+3. Each array as a tensor, from the next multiple of 64 bytes on.
+"""
+
+from __future__ import annotations
+
+import collections
+import datetime
+import itertools
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ray_sched.errors import BadMessageError
+from ray_sched.serialization import unpickling
+
+COUNTS: Final = struct.Struct("<4I")
+ALIGNMENT: Final = 64
+_TIME, _LIST, _DICT, _TUPLE, _SET, _ARRAY = 9, 10, 11, 12, 13, 15
+"""The numbers of types. Those below `_TIME` are None, numbers, bytes and text."""
+_ARRAYS: Final = ("np.array", "np.matrix")
+_CONTAINERS: Final[dict[int, Callable[[list[Any]], Any]]] = {_LIST: list, _TUPLE: tuple, _SET: set}
+_FROM_DATA: Final[dict[str, Callable[[Any], Any]]] = {
+    "int": int,  # it has more than 64 bits
+    "collections.deque": collections.deque,
+    "collections.OrderedDict": lambda data: collections.OrderedDict(zip(*data, strict=True)),
+    "collections.Counter": lambda data: collections.Counter(dict(zip(*data, strict=True))),
+    "collections.defaultdict": lambda data: collections.defaultdict(data[2], zip(*data[:2], strict=True)),
+}
+
+
+def read_array(body: bytes) -> Any:
+    """Return the NumPy array. Raises BadMessageError for a data frame, and if pyarrow is missing."""
+    try:
+        import numpy as np
+        import pyarrow as pa
+    except ImportError as error:
+        raise BadMessageError(
+            'an array of an original client needs pyarrow: pip install "ray-sched[arrays]" where it is read'
+        ) from error
+    try:
+        reader = pa.BufferReader(pa.py_buffer(body))
+        reader.seek(COUNTS.size)
+        tree = pa.ipc.open_stream(reader).read_next_batch()["list"]
+        tree.validate()
+        if (kind := _type_in(tree)) not in _ARRAYS:
+            raise _unreadable(kind)
+        arrays = []
+        for _ in range(COUNTS.unpack_from(body)[2]):
+            reader.seek(-(-reader.tell() // ALIGNMENT) * ALIGNMENT)
+            arrays.append(np.array(pa.ipc.read_tensor(reader).to_numpy()))  # a copy that can be changed
+        (array,) = _objects(tree, arrays)
+    except BadMessageError:
+        raise
+    except Exception as error:  # the tree may have any shape, and pickles in it
+        raise BadMessageError(f"{len(body)} bytes are not an array of an original client: {error}") from error
+    return array
+
+
+def _type_in(tree: Any) -> str:
+    """Return the type of the whole object, without reading its parts."""
+    (field,) = [field.name for field in tree.type if field.name != "0"]
+    if int(field) != _DICT:
+        return "np.array" if int(field) == _ARRAY else "object"
+    return next(
+        (str(item["vals"].as_py()) for item in tree[0].value if item["keys"].as_py() == "_pytype_"), "dict"
+    )
+
+
+def _objects(union: Any, arrays: Sequence[Any]) -> list[Any]:
+    """Return the objects in one level of the tree."""
+    if not len(union):  # it has no buffers, and pyarrow ends the process if they are read
+        return []
+    fields = {
+        code: _field(int(field.name), union.field(index), arrays)
+        for index, (code, field) in enumerate(zip(union.type.type_codes, union.type, strict=True))
+    }
+    places = zip(union.type_codes.to_pylist(), union.offsets.to_pylist(), strict=True)
+    return [fields[code][offset] for code, offset in places]
+
+
+def _field(kind: int, field: Any, arrays: Sequence[Any]) -> list[Any]:
+    """Return the objects of one type in a level of the tree."""
+    if kind < _TIME or not len(field):
+        return list(field.to_pylist())
+    if kind == _TIME:
+        epoch = datetime.datetime(1970, 1, 1)
+        return [epoch + datetime.timedelta(microseconds=each) for each in field.view("int64").to_pylist()]
+    if kind == _ARRAY:
+        return [arrays[number] for number in field.to_pylist()]
+    if kind == _DICT:
+        keys, values = (_objects(field.values.field(name), arrays) for name in ("keys", "vals"))
+        items: list[Any] = [*zip(keys, values, strict=True)]
+    elif kind in _CONTAINERS:
+        items = _objects(field.values, arrays)
+    else:
+        raise _unreadable("Arrow buffer or tensor")
+    make = _CONTAINERS.get(kind, _from_items)
+    return [make(items[start:end]) for start, end in itertools.pairwise(field.offsets.to_pylist())]
+
+
+def _from_items(items: list[Any]) -> Any:
+    """Return a dictionary, or the object that it describes."""
+    import numpy as np
+
+    fields = dict(items)
+    if "_pytype_" not in fields:
+        return fields
+    kind, data = fields["_pytype_"], fields.get("data")
+    if fields.get("pickle"):
+        return unpickling.load(fields["data"])
+    if kind in _ARRAYS:
+        content, description = fields["data"]
+        dtype = np.lib.format.descr_to_dtype(description)
+        array = np.array(content, dtype) if dtype.hasobject else content.view(dtype)
+        return array if kind == "np.array" else array.view(np.matrix)
+    if kind not in _FROM_DATA:
+        raise _unreadable(kind)
+    return _FROM_DATA[kind](data)
+
+
+def _unreadable(kind: str) -> BadMessageError:
+    return BadMessageError(f"an original client's {kind} cannot be read here: send it pickled, as DEFAULT")

@@ -1,0 +1,161 @@
+"""Which modules belong to the program, and which ones are installed?
+
+Executors import installed modules. The program's own ones travel to them as source files (see
+`code/sources.py`). A module is installed if it lies where Python or a package manager puts packages, or if
+it is compiled, since then there is no source to send. All others are the program's own: modules beside the
+script, packages in the working directory or on `PYTHONPATH`, and projects that are installed as editable.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import sys
+import sysconfig
+from collections.abc import Iterable
+from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+import cloudpickle
+
+_STANDARD: Final = tuple(
+    {os.path.realpath(sysconfig.get_path(kind)) + os.sep for kind in ("stdlib", "platstdlib")}
+)
+_is_package_folder: Final = re.compile(r"[/\\](site|dist)-packages([/\\]|$)|\.(egg|zip|whl)([/\\]|$)").search
+MOST_FILES: Final = 20_000
+_checked: set[str] = {"ray_sched", "__main__", "__mp_main__"}
+"""The top-level modules that `find` has looked at."""
+_own: list[tuple[str, ModuleType, Any]] = []
+"""The program's loaded modules, with the specs from which they were loaded."""
+_count = -1
+"""How many modules there were."""
+_version = 0
+_found: set[str] = set()
+"""The top-level modules that `find` has added."""
+_has_program = True
+
+
+def is_own(name: str) -> bool:
+    """Return whether a module belongs to the program, as `find` has last seen it."""
+    top = name.partition(".")[0]
+    return top in ("", "__main__") or top in cloudpickle.list_registry_pickle_by_value()
+
+
+def tops() -> list[str]:
+    """Return the top-level modules that belong to the program, without `__main__`."""
+    return sorted(cloudpickle.list_registry_pickle_by_value())
+
+
+def find() -> int:
+    """Look for modules that were loaded or reloaded. Return a number that changes if there are any."""
+    global _count, _version
+    if len(sys.modules) == _count:  # nearly always: calls are frequent
+        loaded_as = sys.modules.get
+        for name, module, spec in _own:
+            if module.__spec__ is not spec or loaded_as(name) is not module:
+                break
+        else:
+            return _version
+    _count = len(sys.modules)
+    loaded = list(sys.modules.items())
+    for name, module in loaded:
+        if _has_program and "." not in name and name not in _checked:
+            _checked.add(name)
+            if isinstance(module, ModuleType) and (place := place_of(module)) and not is_installed(place):
+                add(module)
+                _found.add(name)
+    before = _own.copy()
+    _own[:] = [
+        (name, module, getattr(module, "__spec__", None))
+        for name, module in loaded
+        if name != "__main__" and is_own(name) and isinstance(module, ModuleType)
+    ]
+    if [id(spec) for *_, spec in _own] != [id(spec) for *_, spec in before]:  # equal specs can be new ones
+        _version += 1
+    return _version
+
+
+def set_has_program(has_program: bool) -> None:
+    """Say whether a program's modules are in this process.
+
+    An executor has none while it runs functions of original clients. These expect that whatever it can import
+    is pickled by name, so `find` counts no module as the program's own then.
+    """
+    global _count, _has_program
+    if has_program != _has_program:
+        _has_program, _count = has_program, -1
+        forget(_found)
+        _checked.difference_update(_found)
+        _found.clear()
+
+
+def add(module: ModuleType) -> None:
+    """Count a top-level module as the program's own."""
+    cloudpickle.register_pickle_by_value(module)
+
+
+def forget(names: Iterable[str]) -> None:
+    """Undo `add` for the top-level modules with these names."""
+    for name in cloudpickle.list_registry_pickle_by_value() & set(names):
+        cloudpickle.unregister_pickle_by_value(ModuleType(name))
+
+
+def place_of(module: ModuleType) -> Path | None:
+    """Return a top-level module's file, or its folder if it is a package; None if it has neither."""
+    folders = [*(getattr(module, "__path__", None) or ())]
+    file = getattr(module, "__file__", None)
+    place = folders[0] if folders else file
+    return Path(place) if isinstance(place, str) else None
+
+
+@functools.cache
+def is_installed(place: Path) -> bool:
+    """Return whether this file or package folder of a top-level module was installed."""
+    real = os.path.realpath(place)
+    return (
+        real.startswith(_STANDARD)
+        or _is_package_folder(str(place)) is not None
+        or _is_package_folder(real) is not None
+        or not os.path.exists(real)  # for example, in an archive
+        or _has_record(place)
+        or _is_compiled(Path(real))
+    )
+
+
+def _has_record(place: Path) -> bool:
+    """Return whether a package manager has put the module into this folder (`pip install --target`)."""
+    listed = re.compile(rf"^{re.escape(place.name)}(/|,)", re.MULTILINE).search
+    for record in place.parent.glob("*.dist-info/RECORD"):
+        if listed(record.read_text(errors="replace")):
+            return True
+    return False
+
+
+def _is_compiled(place: Path) -> bool:
+    if place.is_file():
+        return not place.name.endswith(tuple(SOURCE_SUFFIXES))
+    return any(file.name.endswith(tuple(EXTENSION_SUFFIXES)) for file in files_in(place))
+
+
+def files_in(package: Path) -> list[Path]:
+    """Return the files of a package, without those that are generated, hidden, or an environment's.
+
+    Of a folder with very many files, return the first ones.
+    """
+    found: list[Path] = []
+    for folder, folders, names in os.walk(package):
+        if len(found) > MOST_FILES:
+            break
+        if "pyvenv.cfg" in names:
+            folders.clear()
+            continue
+        folders[:] = sorted(
+            name
+            for name in folders
+            if not name.startswith(".") and name not in ("__pycache__", "node_modules")
+        )
+        found += [Path(folder, name) for name in sorted(names) if not name.startswith(".")]
+    return found

@@ -1,0 +1,286 @@
+"""Converts arguments and results between Python objects and the wire's `Value` messages.
+
+Reading a value unpickles it, and a pickle can run any code. So only executors and clients may read values,
+not the actors of the control plane.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import io
+import json
+import pickle
+import pickletools
+from typing import Any, Final
+
+from ray_sched import pickling
+from ray_sched.blobs import shared_files
+from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
+from ray_sched.serialization import unpickling
+from ray_sched.serialization.arrow_arrays import read_array
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import delimited, legacy_error, parse
+
+MAX_ERROR_BYTES: Final = 1_000_000
+"""Larger values are not checked for errors."""
+PROTOCOL: Final = 4
+"""The highest pickle protocol that all original programs can read. Those on Python 3.8 or later write 5."""
+_STRINGS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
+_BYTES = frozenset({"SHORT_BINBYTES", "BINBYTES", "BINBYTES8"})
+_WITHOUT_EFFECT = frozenset({"PROTO", "FRAME", "MEMOIZE", "BINPUT", "LONG_BINPUT"})
+
+
+def error_in(value: cb.Value) -> RefusedError | None:
+    """Return the exception that a result stands for, or None. Does not unpickle the value."""
+    body = value.body
+    if value.type != cb.DEFAULT or len(body) > MAX_ERROR_BYTES or b"ERROR" not in body[:32]:
+        return None
+    pair = _pair_in(body)
+    return legacy_error(*pair) if pair is not None else None
+
+
+def _pair_in(body: bytes) -> tuple[str, bytes] | None:
+    """Return the (text, bytes) pair in a pickle; None if the pickle contains anything else."""
+    stack: list[Any] = []
+    try:
+        for opcode, argument, _ in pickletools.genops(body):
+            name = opcode.name
+            if name in _STRINGS or name in _BYTES:
+                stack.append(argument)
+            elif name == "TUPLE2":
+                text, raw = stack
+                return (text, raw) if isinstance(text, str) and isinstance(raw, bytes) else None
+            elif name not in _WITHOUT_EFFECT:
+                return None
+    except (ValueError, Warning):  # not a pickle, or not a pair
+        return None
+    return None
+
+
+_PLAIN = frozenset((int, float, bool, bytes, type(None)))
+_IN_PLAIN = _PLAIN | {str}
+_MAX_CHECKED = 100
+"""Longer containers are not checked: pickling them takes long in any case."""
+
+
+def to_value(obj: Any, shares: bool = False, *, by_name: bool = False) -> cb.Value:
+    """Return an object as a message: text as STRING, everything else pickled.
+
+    With `shares`, a large object goes to a file of shared memory (see `shared_files`). With `by_name`, the
+    reader has the program's modules (see `pickling`). Raises what pickling the object raises.
+    """
+    if shares and may_be_large(obj) and (shared := shared_files.write(obj, by_name=by_name)):
+        return cb.Value(shared=shared)
+    if type(obj) is str:
+        try:
+            return cb.Value(body=obj.encode(), type=cb.STRING)
+        except UnicodeEncodeError:  # lone surrogates have no UTF-8, but a pickle
+            pass
+    # For these objects both write the same bytes, but cloudpickle takes ten times as long.
+    if _is_plain(obj) or type(obj) is CloudburstReference:
+        return cb.Value(body=pickle.dumps(obj, protocol=PROTOCOL), type=cb.DEFAULT)
+    return cb.Value(body=pickling.dumps(obj, PROTOCOL, by_name=by_name), type=cb.DEFAULT)
+
+
+def may_be_large(obj: Any) -> bool:
+    """Return whether the object may be large enough for shared memory."""
+    if type(obj) in (str, bytes):
+        return len(obj) >= shared_files.LARGE_BYTES
+    size = getattr(obj, "nbytes", None)  # of an array
+    if isinstance(size, int):
+        return size >= shared_files.LARGE_BYTES
+    return type(obj) is not CloudburstReference and not _is_plain(obj)
+
+
+def _is_plain(obj: Any) -> bool:
+    kind = type(obj)
+    if kind in (list, tuple):
+        return len(obj) <= _MAX_CHECKED and all([type(item) in _IN_PLAIN for item in obj])
+    return kind in _PLAIN
+
+
+def from_value(value: cb.Value) -> Any:
+    """Return the object in a message. For a DEFAULT value that is not a pickle, return its bytes.
+
+    Raises FileNotFoundError if the value is in shared memory of another machine, and BadMessageError if it
+    cannot be read, for example because a module is missing here.
+    """
+    if value.shared:
+        return shared_files.read(value.shared)
+    body = value.body
+    if value.type == cb.DEFAULT:
+        return _unpickle(body)
+    if value.type == cb.STRING:
+        try:
+            return body.decode()
+        except UnicodeDecodeError as error:
+            raise BadMessageError(f"a STRING value is not UTF-8: {error}") from error
+    if value.type == cb.NUMPY:
+        return read_array(body)
+    if value.type == cb.BYTES:
+        return body
+    if value.type == cb.JSON:
+        try:
+            return json.loads(body)
+        except ValueError as error:
+            raise BadMessageError(f"a JSON value does not parse: {error}") from error
+    raise BadMessageError(f"a value has the unknown type {value.type}: send DEFAULT or STRING")
+
+
+def to_json_value(obj: Any) -> cb.Value:
+    """Return an object as JSON. Bytes stay bytes, arrays become lists, and images and plots become PNG files.
+
+    NaN and infinite numbers become null, because JSON does not have them. Raises TypeError for other objects.
+    """
+    if isinstance(obj, (bytes, bytearray, memoryview)):
+        return cb.Value(body=bytes(obj), type=cb.BYTES)
+    image = getattr(obj, "_repr_png_", None)  # notebooks use this method, too
+    if callable(image) and (body := image()) is not None:
+        return cb.Value(body=body, type=cb.BYTES)
+    if callable(save := getattr(obj, "savefig", None)):  # a figure of Matplotlib
+        file = io.BytesIO()
+        save(file, format="png")
+        return cb.Value(body=file.getvalue(), type=cb.BYTES)
+    text = _ENCODER.encode(obj)
+    if "NaN" in text or "Infinity" in text:
+        text = json.dumps(json.loads(text, parse_constant=lambda name: None))
+    return cb.Value(body=text.encode(), type=cb.JSON)
+
+
+def _plain_of(obj: Any) -> Any:
+    if hasattr(obj, "tolist"):  # an array or one of its items
+        return obj.tolist()
+    if dataclasses.is_dataclass(obj) and not isinstance(obj, type):
+        return dataclasses.asdict(obj)
+    if isinstance(obj, (set, frozenset)):
+        return sorted(obj)
+    raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
+
+
+_AS_JSON: Final = cb.Value(type=cb.JSON).SerializeToString()
+_ENCODER: Final = json.JSONEncoder(default=_plain_of)
+
+
+def dumps(obj: Any, *, by_name: bool = False) -> bytes:
+    """Return an object as a serialized `Value`, as the key-value store has it. See `to_value`."""
+    if _is_plain(obj):  # this saves the message
+        return delimited(cb.Value.BODY_FIELD_NUMBER, pickle.dumps(obj, protocol=PROTOCOL))
+    return to_value(obj, by_name=by_name).SerializeToString(deterministic=True)
+
+
+def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
+    """As `dumps` for numbers, and for short texts and bytes; None for other objects."""
+    kind = type(obj)
+    if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
+        return None
+    if as_json and kind is int:  # Python refuses to write very long numbers
+        return None if obj.bit_length() > 64 else delimited(1, b"%d" % obj) + _AS_JSON
+    if as_json:
+        return to_json_value(obj).SerializeToString()
+    return dumps(obj) if kind is str else delimited(1, pickle.dumps(obj, PROTOCOL))
+
+
+def loads(raw: bytes) -> Any:
+    """Return the object in a serialized `Value`. Raises as `from_value` does."""
+    return from_value(parse(cb.Value, raw))
+
+
+def is_same(obj: Any, raw: bytes) -> bool:
+    """Return whether an object equals the one in a serialized `Value`.
+
+    The bytes of equal objects differ between versions of Python.
+    """
+    try:
+        other = loads(raw)
+    except BadMessageError:  # no function here can have made it
+        return False
+    if type(other) is not type(obj):
+        return False
+    with contextlib.suppress(Exception):  # lists of arrays cannot be compared like this
+        if (other == obj) is True:
+            return True
+    return dumps(other) == dumps(obj)
+
+
+def forms_of(obj: Any) -> list[bytes]:
+    """Return an object as the different versions of our and the original programs serialize it.
+
+    Original executors compare these bytes. Raises what pickling the object raises.
+    """
+    return [*dict.fromkeys((dumps(obj), dumps_as_original(obj)))]
+
+
+def dumps_as_original(obj: Any) -> bytes:
+    """As `dumps`, but with the bytes that original programs write on Python 3.8 or later.
+
+    They pickle with protocol 5, and do not pickle bytes. Raises what pickling the object raises.
+    """
+    if type(obj) is str:
+        return dumps(obj)
+    return cb.Value(body=obj if type(obj) is bytes else pickling.dumps(obj, 5)).SerializeToString()
+
+
+def error_value(text: str, code: cb.CloudburstError) -> tuple[str, bytes]:
+    """Return the original Cloudburst's result for a failed call: 'ERROR: <text>' and a GenericResponse."""
+    return f"ERROR: {text}", cb.GenericResponse(success=False, error=code).SerializeToString()
+
+
+def failure(
+    text: str,
+    code: cb.CloudburstError = cb.EXECUTION_ERROR,
+    *,
+    cause: cb.RemoteError.Cause = cb.RemoteError.RAISED,
+    pickled: bytes = b"",
+    traceback: str = "",
+    function: str = "",
+) -> bytes:
+    """Return a serialized error value. Our clients use the additional fields to raise the exception."""
+    value = to_value(error_value(text, code))
+    value.error.CopyFrom(cb.RemoteError(cause=cause, pickled=pickled, traceback=traceback, function=function))
+    return value.SerializeToString(deterministic=True)
+
+
+def as_error(obj: Any) -> RefusedError | None:
+    """Return the exception that an `error_value` stands for; None for any other object."""
+    if not (type(obj) is tuple and len(obj) == 2 and isinstance(obj[0], str) and isinstance(obj[1], bytes)):
+        return None
+    return legacy_error(*obj)
+
+
+def loads_stored(body: bytes) -> Any:
+    """Return a stored function. It is a serialized `Value`, or a bare pickle from an original client.
+
+    Raises what unpickling raises.
+    """
+    # A pickle starts with 0x80, and a serialized `Value` never does.
+    if body[:1] == b"\x80":
+        return unpickling.load(body)
+    value = parse(cb.Value, body)
+    return unpickling.load(value.named) if value.named and not value.body else from_value(value)
+
+
+def loads_pickle(body: bytes) -> Any:
+    """Return the object in a bare pickle. Raises what unpickling raises."""
+    return unpickling.load(body)
+
+
+def _unpickle(body: bytes) -> Any:
+    try:
+        return unpickling.load(body)
+    except (pickle.UnpicklingError, EOFError):
+        return body
+    except Exception as error:
+        # Other bytes may also fail like this. Only a real pickle has this start and this end.
+        if body[:1] == b"\x80" and body[-1:] == b".":
+            hint = ""
+            if isinstance(error, ModuleNotFoundError):
+                hint = (
+                    "; make the module importable here (PYTHONPATH where the executors are started), or have "
+                    "it pickled by value (cloudpickle.register_pickle_by_value)"
+                )
+            raise BadMessageError(
+                f"a pickled value does not load here: {type(error).__name__}: {error}{hint}"
+            ) from error
+        return body

@@ -1,0 +1,123 @@
+"""Large objects in shared memory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, claim, read, write
+
+
+@pytest.mark.parametrize(
+    "obj",
+    [
+        b"x" * LARGE_BYTES,
+        np.arange(100_000),
+        {"a": np.ones((300, 300), order="F"), "b": [np.zeros(50_000), "text", np.ones(3)]},
+    ],
+)
+def test_a_large_object_comes_back(obj: Any) -> None:
+    file = write(obj)
+    assert file
+    np.testing.assert_equal(read(file), obj)
+    shared_files.remove(file)
+
+
+def test_small_objects_need_no_file() -> None:
+    assert write({"a": np.ones(10), "b": b"x" * 1000}) == ""
+
+
+def test_arrays_are_private_and_outlive_their_file() -> None:
+    file = write(np.zeros(100_000))
+    assert file
+    one, other = read(file), read(file)
+    one[0] = 1
+    owner = OwnFile(file)
+    del owner
+    assert (one[0], other[0], other[-1]) == (1, 0, 0)
+    with pytest.raises(FileNotFoundError):
+        read(file)
+
+
+def test_used_files_are_written_again_but_not_while_somebody_reads_them() -> None:
+    folder = shared_files.folder()
+    assert folder is not None
+    for _ in range(3):  # the second time the file is mapped, and the third time it is mapped already
+        name = write(np.full(1_000_000, 1.0))
+        number = (folder / name).stat().st_ino
+        shared_files.remove(name)
+    name = write(np.full(1_000_000, 2.0))
+    assert (folder / name).stat().st_ino == number
+    array = read(name)
+    shared_files.remove(name)
+    other = write([np.full(1_000_000, 3.0), np.ones(10_000)])
+    assert (folder / other).stat().st_ino != number
+    assert np.all(array == 2.0)
+    large, small = read(other)
+    assert np.all(large == 3.0) and np.all(small == 1.0)
+    del large, small
+    shared_files.remove(other)
+
+
+def test_old_spare_files_are_removed_when_nobody_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = write(np.ones(1_000_000))
+    array = read(name)
+    shared_files.remove(name)
+    folder = shared_files.folder()
+    assert folder is not None
+    monkeypatch.setattr(shared_files, "SPARE_S", 0.0)
+    shared_files.remove_spare()
+    assert np.all(array == 1.0)
+    assert [*folder.glob(f"{name}*")]
+    del array
+    shared_files.remove_spare()
+    assert not [*folder.glob(f"{name}*")]
+
+
+def test_a_claimed_file_stays_when_its_writer_removes_it() -> None:
+    file = write(np.zeros(100_000))
+    assert file
+    taken = claim(file)
+    shared_files.remove(file)
+    assert read(taken).shape == (100_000,)
+    shared_files.remove(taken)
+
+
+def test_no_other_files_can_be_read() -> None:
+    file = write(np.zeros(100_000))
+    assert file
+    with pytest.raises(FileNotFoundError):
+        read("../values/" + file)
+    shared_files.remove(file)
+
+
+def test_the_folder_is_made_again_if_somebody_removed_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_files, "shared_folder", lambda: tmp_path)
+    shared_files.folder.cache_clear()
+    try:
+        assert write(np.zeros(100_000))
+        shutil.rmtree(tmp_path / "values")
+        assert write(np.zeros(100_000)) == ""
+        shared_files.remove_spare()
+        assert write(np.zeros(100_000))
+    finally:
+        shared_files.folder.cache_clear()
+
+
+def test_offered_bytes_are_taken_once_and_need_no_copy() -> None:
+    digest = os.urandom(8).hex()
+    path = f"{shared_files.folder()}/{os.getpid()}-{digest}"
+    shared_files.offer(digest, b"content")
+    assert [shared_files.take_offer(each, path) for each in ("other", digest, digest)] == [False, True, False]
+    (part,) = shared_files.Content(path).parts
+    os.unlink(path)
+    assert part == b"content"
+    assert [shared_files.only_part_of(each) for each in (part, part[1:], memoryview(b""))] == [path, "", ""]

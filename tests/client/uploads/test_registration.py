@@ -1,0 +1,87 @@
+"""How functions get to the scheduler and to the key-value store."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from ray_sched.client.uploads import registration
+from ray_sched.client.uploads.registration import LatestFunctions
+from ray_sched.code.captured import Captured
+from ray_sched.config import Config
+from ray_sched.control.catalog_store import CatalogStore
+from ray_sched.core.catalog.registry import SEVERAL
+from ray_sched.errors import KvsError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from ray_sched.wire.answer_forms import STORED
+from tests.client.calls.test_renewal import next_call, requests_until
+from tests.client.conftest import OK, FakeExecutor, FakeScheduler
+from tests.waiting import WAIT_S
+
+
+def test_a_large_function_goes_to_the_store_once(
+    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
+) -> None:
+    scheduler.reply(ports.FUNCTION_CREATE, OK)
+    data = bytes(2 * PART_BYTES)
+    executor.client.map(lambda i: data[i], range(20))
+    calls = [next_call(scheduler) for _ in range(20)]
+    ((name, registered),) = {
+        (call.name.removesuffix(SEVERAL), tuple(registered)) for registered, call in calls[1:]
+    }
+    assert registered == () and name not in calls[0][0]
+    assert kvs.existing([f"funcs/{name}"])
+
+
+def test_the_scheduler_takes_a_large_function_with_a_public_name_from_the_store(
+    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
+) -> None:
+    scheduler.reply(ports.FUNCTION_CREATE, OK)
+    data = bytes(2 * PART_BYTES)
+    executor.client.register(lambda library: data, "large")
+    message = cb.Function()
+    while message.name != "large":  # the program's source files may come first
+        message = cb.Function.FromString(requests_until(scheduler, ports.FUNCTION_CREATE)[1])
+    store = CatalogStore(Config(), kvs)
+    key = message.body.removeprefix(STORED).decode()
+    assert data in store.take_upload(key)
+    with pytest.raises(KvsError, match="register the function again"):
+        store.take_upload(key)
+
+
+def test_a_callback_sends_a_large_function_to_the_scheduler_because_it_cannot_wait_for_the_store(
+    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
+) -> None:
+    scheduler.reply(ports.FUNCTION_CREATE, OK)
+    data = bytes(2 * PART_BYTES)
+    client = executor.client
+    read = client._kvs.get_future("callback", wait_s=WAIT_S)
+    read.add_done_callback(lambda _: client.submit(lambda: data[0]))
+    kvs.put_bytes("callback", b"now")
+    registered, call = next_call(scheduler)
+    assert call.name in registered
+
+
+def test_the_client_forgets_functions_with_much_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    made = []
+
+    def make(function: Callable[..., Any], captured: Captured) -> object:
+        made.append(function)
+        return object()
+
+    def with_data(size: int) -> Callable[[], int]:
+        data = bytes(size)
+        return lambda: len(data)
+
+    monkeypatch.setattr(registration, "MAX_LATEST_BYTES", sys.getsizeof(bytes(250)))
+    latest = LatestFunctions(make)
+    functions = [with_data(size) for size in (100, 100, 100, 1000)]
+    for number in (0, 1, 1, 2, 0, 3, 3):
+        latest.of(functions[number])
+    assert [functions.index(function) for function in made] == [0, 1, 2, 0, 3]

@@ -1,0 +1,205 @@
+"""`ray_sched.start`, and kinds of executors on one machine."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+
+import httpx
+import pytest
+
+import ray_sched
+from ray_sched.blobs.shared_memory import shared_folder
+from ray_sched.client.transport.port_probe import listening
+from ray_sched.config.cores import usable_cores
+from ray_sched.journal.runtime_folder import runtime_folder
+from tests.commands import run
+from tests.waiting import eventually
+
+KINDS = {
+    "big": {"num_cpus": 2, "memory": "10MB", "max_count": 1, "runtime_env": {"env_vars": {"SIZE": "big"}}},
+    "far": {"labels": {"zone": "moon"}},
+    "broken": {"runtime_env": {"pip": ["--no-index", "no-such-package"]}},
+    "bare": {"runtime_env": {"env_vars": {"WITHOUT": "ray_sched"}}},
+    "trainer": {"num_gpus": 1},
+}
+SURROUNDINGS = {
+    # A Ray job with a working_dir, which only the job's own cluster has.
+    "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": {"working_dir": "gcs://_ray_pkg_0123.zip"}}),
+    "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1",
+    # Three GPUs.
+    "RAY_OVERRIDE_RESOURCES": json.dumps({"GPU": 3}),
+    "CUDA_VISIBLE_DEVICES": "4,5,6",
+}
+SITE = """
+import os, sys
+
+cores = os.cpu_count()
+os.cpu_count = lambda: cores + 8  # the others belong to other users
+if "WITHOUT" in os.environ:
+    sys.modules[os.environ["WITHOUT"]] = None
+"""
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path_factory.mktemp("state")))
+        patch.delenv("OMP_NUM_THREADS", raising=False)
+        patch.setenv("RUNTIME_ENV_RETRY_TIMES", "1")  # Ray copies the whole environment for each try
+        site = tmp_path_factory.mktemp("site")
+        (site / "sitecustomize.py").write_text(SITE)
+        settings = {"executor": {"kinds": KINDS, "gpu_count": 2}, "web.arguments": "hidden"}
+        with pytest.MonkeyPatch.context() as surroundings:
+            surroundings.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+            for name, value in SURROUNDINGS.items():
+                surroundings.setenv(name, value)
+            before = dict(os.environ)
+            client = ray_sched.start(settings, executors=3)
+            after = dict(os.environ)
+        with client:
+            assert after == before
+            yield client
+        assert not listening(client.group.host)
+        for folder in (runtime_folder(), shared_folder()):
+            assert [*folder.glob(f"*{client.group.host}*")] == []
+
+
+@pytest.fixture(scope="module")
+def http(client):
+    base, _, token = client.group.url.partition("?token=")
+    with httpx.Client(
+        base_url=base, headers={"Authorization": f"Bearer {token}"}, timeout=60, trust_env=False
+    ) as http:
+        yield http
+
+
+def make_size():
+    return lambda *before: [*(before[0] if before else ()), os.environ.get("SIZE")]
+
+
+def test_functions_run_on_their_kinds(client):
+    usual, big = client.function(make_size()), client.function(make_size(), executor="big")
+    thread = client.function(lambda: ray_sched.library().getid()[1])
+    assert thread.options(executor="gpu")().result(120) in (1, 2)
+    assert big().result(120) == usual.options(executor="big")().result(60) == ["big"]
+    assert usual().result(60) == big.options(executor="cpu")().result(60) == [None]
+    assert list(client.map(big, [[]] * 100)) == [["big"]] * 100
+
+    @client.dag
+    def long(sizes):
+        for step in range(30):
+            sizes = (big if 10 <= step < 20 else usual)(sizes)
+        return sizes
+
+    assert long([]).result(60) == [None] * 10 + ["big"] * 10 + [None] * 10
+
+
+def test_each_executor_has_a_gpu_that_ray_gives_to_no_other(client):
+    @client.function(executor="gpu")
+    def gpu():
+        time.sleep(0.05)  # so that the next call goes to the other executor
+        return os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]
+
+    seen = {gpu.options(executor="trainer")().result(120)}
+    eventually(lambda: seen.update(f.result(60) for f in [gpu(), gpu()]) or len(seen) == 3, "both have run")
+    assert sorted(device for _, device in seen) == ["4", "5", "6"]
+
+
+def test_a_function_has_an_unchanged_ray_with_the_usable_cores(client):
+    @client.function
+    def look():
+        import ray
+        from ray.util import serialization_addons
+
+        return ray.cluster_resources()["CPU"], serialization_addons.apply.__module__
+
+    assert look().result(60) == (usable_cores(), "ray.util.serialization_addons")
+
+
+def test_a_named_function_has_its_kind_for_all_callers_and_after_restarts(client, http):
+    client.function(make_size(), name="size", executor="big")
+    assert http.post("functions/size").json() == ["big"]
+    client.register_dag("sizes", ["size"])
+    assert client.call_dag("sizes").result(60) == ["big"]
+    actors = json.loads(run("status", "--json", "--host", client.group.host).stdout)["actors"]
+    for role in ("scheduler", "ingress"):
+        os.kill(actors[role]["pid"], signal.SIGKILL)
+    eventually(lambda: not os.path.exists(f"/proc/{actors['ingress']['pid']}"), "it has ended")
+    eventually(lambda: client.call_dag("sizes").exception(60) is None, "both are back")
+    assert client.function("size")().result(60) == ["big"]
+    client.function(make_size(), name="size")
+    assert http.post("functions/size").json() == [None]
+
+
+def test_numpy_has_a_thread_for_each_cpu(client):
+    @client.function
+    def threads():
+        import numpy  # noqa: F401
+        import threadpoolctl
+
+        return os.environ["OMP_NUM_THREADS"], threadpoolctl.threadpool_info()[0]["num_threads"]
+
+    assert threads().result(60) == ("1", 1)
+    assert threads.options(executor="big")().result(120) == ("2", min(2, len(os.sched_getaffinity(0))))
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [
+        ("huge", "use one of cpu, gpu, big, far, broken"),
+        ("far", "use a machine with the label zone=moon"),
+        ("bare", "correct executor.kinds.bare: its environment needs ray_sched"),
+        ("broken", "correct executor.kinds.broken: .*no-such-package"),
+    ],
+)
+def test_a_kind_that_cannot_run_is_refused_in_words(client, kind, words):
+    function = client.function(abs, executor=kind)
+    with pytest.raises(ray_sched.RefusedError, match=words):
+        function(1).result(200)
+    with pytest.raises(ray_sched.RefusedError, match=words):
+        client.dag(lambda x: [function(x)])(1).result(200)
+
+
+def test_the_prints_of_a_call_are_kept_and_its_arguments_can_be_hidden(client, http):
+    future = client.submit(lambda secret: print("hello"), "password")
+    future.result(60)
+    assert run("logs", future.id, "--host", client.group.host).stdout == "[<lambda>] hello\n"
+    details = http.get(f"api/calls/{future.id}")
+    assert details.json()["prints"] == ["[<lambda>] hello"] and "password" not in details.text
+
+
+def test_an_async_function_that_blocks_is_stopped_too(client):
+    async def blocks():
+        time.sleep(600)
+
+    with pytest.raises(ray_sched.TimeLimitError):
+        client.function(blocks).options(time_limit_s=0.1)().result(60)
+    assert client.submit(abs, -1).result(60) == 1
+
+
+def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
+    code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "program"\nversion = "1"\n')
+    (tmp_path / "subfolder").mkdir()
+    # Ray looks for these words in the commands of a program's ancestors.
+    (tmp_path / "subfolder" / "run").write_text(f"{sys.executable} -c '{code}'; exit")
+    host = subprocess.run(
+        ["uv", "run", "program.py"],
+        executable=shutil.which("sh"),
+        cwd=tmp_path / "subfolder",
+        env={**os.environ, "RAY_SCHED_STATE_DIR": str(tmp_path), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "1"},
+        capture_output=True,
+        check=False,
+        text=True,
+    ).stdout
+    assert host.startswith("127.")
+    eventually(lambda: not listening(host.strip()) and not [*tmp_path.rglob("*.json")], "the group ends")
+
+
+def test_connect_names_both_ways_to_a_group():
+    with pytest.raises(ray_sched.NotRunningError, match=r"`ray-sched up` .* or use ray_sched\.start\(\)"):
+        ray_sched.connect("127.0.8.99", timeout_s=0.1)

@@ -1,0 +1,45 @@
+"""The supervisor of a group: when Ray does not start in time, and when functions print much."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from ray_sched.cluster.launch import processes, ray_cluster, running_groups, supervisor
+from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.config import Config
+from ray_sched.errors import NotRunningError
+
+
+def test_ray_is_started_once_more_after_the_processes_of_the_first_try_have_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    done: list[str] = []
+
+    def start(folder: str, show_logs: bool) -> str:
+        done.append("start")
+        if len(done) == 1:
+            raise NotRunningError("Ray did not start: The current node timed out during startup.")
+        return "LOCALHOST:1"
+
+    monkeypatch.setattr(ray_cluster, "start_local_cluster", start)
+    monkeypatch.setattr(processes, "end", lambda mark, grace_s: done.append(f"end {mark}"))
+    monkeypatch.setattr(running_groups, "set_ray_address", lambda entry, address: done.append(address))
+    entry = RunningGroup("127.0.5.82", "one", "", 1, 1)
+    address = supervisor._start_ray(Config(), entry, ExitStack(), supervisor._Signals(entry))
+    assert address == "LOCALHOST:1"
+    assert done == ["start", f"end {entry.mark}", "start", "LOCALHOST:1"]
+
+
+def test_a_large_log_is_emptied_and_its_last_part_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "MAX_LOG_BYTES", 10)
+    log, older = tmp_path / "HOST.log", tmp_path / "HOST.log.1"
+    with log.open("ab", buffering=0) as writer:
+        for text in (b"a" * 11, b"b" * 11, b"c" * 10):
+            writer.write(text)
+            supervisor._limit_log(log)
+    assert (older.read_bytes(), log.read_bytes()) == (b"b" * 11, b"c" * 10)

@@ -1,0 +1,268 @@
+"""The sources of the configuration, and what they may contain."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ray_sched import config
+from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch.config_loading import Field, fields, load
+from ray_sched.config import Config, KindConfig
+from ray_sched.errors import ConfigError
+
+
+def write(folder: Path, text: str) -> Path:
+    file = folder / "conf.yml"
+    file.write_text(text)
+    return file
+
+
+def test_every_default_is_allowed_from_every_source() -> None:
+    assert load(None, {"PATH": "/bin"}, {}) == Config()
+    for field in fields():
+        plain = list(field.default) if isinstance(field.default, tuple) else field.default
+        assert load(None, {}, {field.name: ("--flag", plain)}) == Config(), field.name
+        text = ",".join(plain) if isinstance(plain, list) else str(plain)
+        assert load(None, {field.variable: text}, {}) == Config(), field.name
+        assert field.help.endswith("."), field.name
+
+
+def test_flags_override_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
+    file = write(tmp_path, "host: 127.0.5.1\nlayout: wide\nexecutor: {count: 1}\npolicy: {name: random}\n")
+    environ = {"RAY_SCHED_EXECUTOR_COUNT": "2", "RAY_SCHED_POLICY_NAME": "round-robin"}
+    config = load(file, environ, {"policy.name": ("--policy", "locality")})
+    assert (config.host, config.layout) == ("127.0.5.1", "wide")
+    assert (config.executor.count, config.policy.name) == (2, "locality")
+
+
+def test_the_configuration_of_the_original_cloudburst_is_accepted(tmp_path: Path) -> None:
+    text = """\
+ip: 127.0.5.2
+mgmt_ip: 127.0.5.3
+executor:
+  scheduler_ips:
+    - 127.0.5.2
+    - 127.0.5.4
+  thread_id: 0
+scheduler:
+  routing_address: 127.0.5.5
+  policy: round-robin
+  metric_address: 127.0.0.1
+benchmark:
+  cloudburst_address: 127.0.0.1
+"""
+    assert load(write(tmp_path, text), {}, {}) == Config().replace(
+        **{
+            "host": "127.0.5.2",
+            "mgmt": "127.0.5.3",
+            "kvs.host": "127.0.5.5",
+            "policy.name": "round-robin",
+            "executor.scheduler_ips": ("127.0.5.2", "127.0.5.4"),
+        }
+    )
+
+
+@pytest.mark.parametrize("nothing", ["NULL", "null", "'NULL'", ""])
+def test_a_legacy_file_may_have_no_management_node(tmp_path: Path, nothing: str) -> None:
+    assert load(write(tmp_path, f"ip: 127.0.0.1\nmgmt_ip: {nothing}\n"), {}, {}).standalone
+
+
+NOT_ALLOWED = {
+    "executor: {count: many}": "executor.count = 'many' is not allowed; it must be a whole number",
+    "executor: {count: 2.5}": "executor.count = '2.5' is not allowed; it must be a whole number",
+    "executor: {count: true}": "executor.count = 'true' is not allowed; it must be a whole number",
+    "executor: {count: -2}": "executor.count = '-2' is not allowed; it must be at least 0",
+    "scheduler: {pin_timeout_s: .nan}": "pin_timeout_s = '.nan' is not allowed; it must be a finite number",
+    "scheduler: {pin_timeout_s: 1e999}": "= '1e999' is not allowed; it must be a finite number",
+    "policy: {random_threshold: 1.5}": "it must be between 0 and 1",
+    "policy: {overload: maybe}": "it must be one of refuse, keep-last",
+    "scheduler: {policy: fastest}": "(scheduler.policy): policy.name = 'fastest' is not allowed",
+    "host: 0.0.0.0": "it must be an IPv4 address that others can connect to",
+    "host: '::1'": "it must be an IPv4 address that others can connect to",
+    "host: no.such.host.invalid": "it must be an IPv4 address, or a name that resolves to one",
+    "host: [127.0.0.1]": "host = ['127.0.0.1'] is not allowed; it must be a text",
+    "gossip: {peers: [127.0.0.1, nowhere.invalid]}": "gossip.peers = ['127.0.0.1', 'nowhere.invalid'] is not",
+    "group: 'a:b'": "it must be made of letters, digits, dots, dashes and underscores",
+    "ray_address: 'ray://127.0.0.1:10001'": "it must be HOST:PORT of the cluster's head, or auto",
+    "kvs: {path: /no/such/folder/file}": "it must be a file in a folder that exists",
+    "kvs: {path: file, host: 127.0.0.1}": "it must be empty unless kvs.host is embedded (it is 127.0.0.1)",
+    "executor: {gpu_count: 4}": "it must be at most executor.count, 3",
+    "executor: {kinds: {big: {num_cpu: 2}}}": "did you mean executor.kinds.big.num_cpus?",
+    "executor: {kinds: {big: {memory: much}}}": "a size such as 500MB or 16GiB",
+    "executor: {kinds: {big: {count: 3, max_count: 2}}}": "at least count, 3",
+    "executor: 3": "executor = '3' is not allowed; it is a section",
+    "polcy: {name: random}": "polcy is no setting; did you mean policy?",
+    "policy: {nmae: random}": "policy.nmae is no setting; did you mean policy.name?",
+    "{host: 127.0.0.1, ip: 127.0.0.2}": "ip = '127.0.0.2' sets host a second time",
+    "{ip: 127.0.0.1, host: 127.0.0.2}": "host = '127.0.0.2' sets host a second time",
+    "{executor: {count: 1}, executor.count: 2}": "executor.count = '2' sets executor.count a second time",
+    "executor: {count: 1, count: 2}": "count is in line 1 and again in line 1",
+    "- 1": "must hold keys and values, not a list",
+    "a: [": "cannot be read as a YAML file: line 1: ",
+    "kvs:\n\tpath: a": "cannot be read as a YAML file: line 2: found character '\\t'",
+}
+
+
+@pytest.mark.parametrize("text", NOT_ALLOWED)
+def test_a_wrong_file_is_refused_with_a_reason(tmp_path: Path, text: str) -> None:
+    file = write(tmp_path, text)
+    with pytest.raises(ConfigError) as caught:
+        load(file, {}, {})
+    assert str(caught.value).startswith(str(file))
+    assert NOT_ALLOWED[text] in str(caught.value)
+
+
+def test_removed_settings_are_ignored_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = write(tmp_path, "stats: {period_s: 3}\nexecutor: {count: 2, linger_ms: 5}\nstats.flush_s: 1")
+    config = load(file, {"RAY_SCHED_KVS_RETRIES": "9"}, {})
+    assert config == Config().replace(**{"executor.count": 2})
+    for record, name in zip(
+        caplog.records,
+        ["stats.period_s", "executor.linger_ms", "stats.flush_s", "RAY_SCHED_KVS_RETRIES"],
+        strict=True,
+    ):
+        assert f"{name} is no longer a setting" in record.getMessage()
+
+
+def test_a_wrong_variable_or_flag_is_refused_by_its_name() -> None:
+    with pytest.raises(ConfigError, match=r"^RAY_SCHED_EXECUTOR_COUNT: executor\.count = 'x' is not allowed"):
+        load(None, {"RAY_SCHED_EXECUTOR_COUNT": "x"}, {})
+    with pytest.raises(ConfigError, match="is no setting; did you mean RAY_SCHED_EXECUTOR_COUNT"):
+        load(None, {"RAY_SCHED_EXECUTORS_COUNT": "3"}, {})
+    with pytest.raises(ConfigError, match=r"^--executors: executor\.count = 1000 .* less than 1000"):
+        load(None, {}, {"executor.count": ("--executors", 1000)})
+    assert load(None, {}, {"executor.count": ("--executors", 64)}).executors_on_host == 64
+
+
+def test_without_a_number_the_host_has_an_executor_for_each_core(monkeypatch: pytest.MonkeyPatch) -> None:
+    for cores, executors in ((1, 3), (64, 64)):
+        monkeypatch.setattr(config, "usable_cores", lambda cores=cores: cores)
+        assert Config().executors_on_host == executors
+    assert Config(ray_address="10.0.0.1:6379").executors_on_host == 0, "Ray places them"
+
+
+def test_the_limits_of_the_number_of_executors_fit_together() -> None:
+    limits = {"executor.max_count": ("--max", 4), "executor.min_count": ("--min", 5)}
+    with pytest.raises(ConfigError, match=r"executor\.max_count = 4 .* it must be 0, or at least"):
+        load(None, {}, limits)
+
+
+def test_values_are_converted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    environ = {
+        "RAY_SCHED_HOST": "localhost",
+        "RAY_SCHED_KVS_PATH": "kvs.db",
+        "RAY_SCHED_GOSSIP_PEERS": "127.0.5.1, 127.0.5.2",
+    }
+    config = load(None, environ, {})
+    assert config.host == config.kvs_host == "127.0.0.1"
+    assert config.kvs.path == str(tmp_path / "kvs.db")
+    assert config.gossip.peers == ("127.0.5.1", "127.0.5.2")
+
+
+@settings(deadline=None)
+@given(
+    # Host names would be looked up.
+    st.sampled_from([field for field in fields() if field.kind != "address"]),
+    st.one_of(st.text(), st.integers(), st.floats(), st.none(), st.booleans()),
+)
+def test_any_value_is_accepted_or_refused_with_the_name_of_its_setting(field: Field, value: Any) -> None:
+    try:
+        load(None, {}, {field.name: ("--flag", value)})
+    except ConfigError as error:
+        assert field.name in str(error)
+
+
+@pytest.mark.parametrize(
+    ("text", "setting", "expected"),
+    [
+        ("group: 1.10", "group", "1.10"),
+        ("web: {token: 0123}", "web.token", "0123"),
+        ("web: {token: 2024-13-1}", "web.token", "2024-13-1"),
+        ("group: no", "group", "no"),
+        ("group: 0x1F", "group", "0x1F"),
+        ("executor: {count: 010}", "executor.count", 10),
+        ("executor: {count: 0x10}", "executor.count", 16),
+        ("executor: {cache_bytes: 1e9}", "executor.cache_bytes", 10**9),
+        ("executor: {idle_timeout_s: 1.0e+1}", "executor.idle_timeout_s", 10),
+        ("log_level: info", "log_level", "INFO"),
+        ("policy: {name: Round-Robin}", "policy.name", "round-robin"),
+        ("# für später\ngroup: größe", "group", "größe"),
+    ],
+)
+def test_values_are_read_as_people_mean_them(tmp_path: Path, text: str, setting: str, expected: Any) -> None:
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        for ends in ("\n", "\r\n"):
+            file = tmp_path / "conf.yml"
+            file.write_bytes(text.replace("\n", ends).encode(encoding))
+            assert attrgetter(setting)(load(file, {}, {})) == expected
+
+
+def test_a_key_that_is_there_twice_is_refused_with_both_lines(tmp_path: Path) -> None:
+    file = write(tmp_path, "executor:\n  count: 2\nhost: 127.0.0.1\nexecutor:\n  gpu_count: 1\n")
+    with pytest.raises(ConfigError, match="executor is in line 1 and again in line 4"):
+        load(file, {}, {})
+
+
+def test_a_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
+    file = tmp_path / "conf.yml"
+    file.write_bytes("group: größe".encode("latin-1"))
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        load(file, {}, {})
+
+
+def test_a_variable_without_a_value_is_not_given() -> None:
+    """As compose files set variables that do not exist outside."""
+    environment = {"RAY_SCHED_HOST": "", "RAY_SCHED_EXECUTOR_COUNT": " ", "RAY_SCHED_WEB_TOKEN": ""}
+    assert load(None, environment, {}).replace(web=Config().web) == Config()
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "0", "::"])
+def test_no_group_listens_on_all_addresses(host: str) -> None:
+    with pytest.raises(ConfigError, match="IPv4 address"):
+        load(None, {"RAY_SCHED_HOST": host}, {})
+
+
+def test_kinds_are_read_from_files_and_variables(tmp_path: Path) -> None:
+    text = (
+        '{"gpu": {"memory": "1.5 GiB", "runtime_env": {"pip": {"pip_check": false}, "env_vars": {"N": 1}}}}'
+    )
+    wanted = KindConfig(
+        num_gpus=1, memory=3 << 29, runtime_env={"pip": {"pip_check": False}, "env_vars": {"N": "1"}}
+    )
+    assert config_loading.load(write(tmp_path, f"executor:\n  kinds: {text}"), {}, {}).kinds["gpu"] == wanted
+    assert config_loading.load(None, {"RAY_SCHED_EXECUTOR_KINDS": text}, {}).kinds["gpu"] == wanted
+
+
+@pytest.mark.parametrize(
+    ("runtime_env", "words"),
+    [
+        ({"working_dir": "."}, r"working_dir = '\.' is not allowed; it must be the URL of a zip file"),
+        ({"py_modules": ["s3://bucket/a.zip", "/src/b"]}, "py_modules = '/src/b' is not allowed"),
+        ({"conda": {"dependencies": ["pip", {"pip": ["spacy"]}]}}, "conda = .* ray_sched among its pip"),
+        ({"conda": "environment.yml"}, "conda = .* ray_sched among its pip"),
+        ({"working_dir": "file:///shared/a.zip", "py_modules": ["s3://bucket/a.zip"]}, ""),
+        ({"conda": {"dependencies": [{"pip": ["ray-sched"]}]}}, ""),
+        ({"conda": {"dependencies": [{"pip": ["-r /shared/requirements.txt"]}]}}, ""),
+        ({"conda": "an-existing-one"}, ""),
+    ],
+)
+def test_a_kind_in_which_no_executor_can_start_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runtime_env: dict[str, Any], words: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "environment.yml").write_text("dependencies:\n  - spacy\n")
+    settings = {"executor": {"kinds": {"text": {"runtime_env": runtime_env}}}}
+    if words:
+        with pytest.raises(ConfigError, match=f"executor.kinds.text.runtime_env.{words}"):
+            load(settings, {}, {})
+    else:
+        assert load(settings, {}, {}).kinds["text"].runtime_env == runtime_env

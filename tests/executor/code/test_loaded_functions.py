@@ -1,0 +1,138 @@
+from __future__ import annotations
+
+import io
+import json
+import pickle
+import sys
+import threading
+import zipfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from ray_sched.code import sources
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.executing.events import CallRequest, Run
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.errors import FunctionNotFoundError
+from ray_sched.executor.code.loaded_functions import Functions, LoadError
+from ray_sched.executor.code.program_modules import Programs
+from ray_sched.executor.run.running import RunningFunctions
+from ray_sched.serialization import unpickling
+from ray_sched.serialization.values import dumps
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.executor.bench import Bench
+from tests.waiting import WAIT_S
+
+
+def loaded_body(number: int) -> bytes:
+    return dumps(lambda library: number)
+
+
+def test_the_least_recently_called_function_without_a_pin_is_removed(bench: Bench) -> None:
+    functions = Functions(bench.kvs.get, None, unpinned_limit=2)
+    for name in "abcd":
+        bench.register(name, lambda library: None)
+    functions.pin("a")
+    for name in "abcbd":
+        functions.get(name)
+    assert functions.names() == ["a", "b", "d"]
+    functions.unpin("a")
+    assert functions.names() == ["b", "d"]
+
+
+def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
+    functions = Functions(bench.kvs.get, None)
+    bench.kvs.put_bytes("funcs/f", loaded_body(1))
+    functions.pin("f")
+    assert not functions.is_stale("f", loaded_body(1))
+    assert functions.is_stale("f", loaded_body(2))
+    assert not functions.is_stale("g", loaded_body(2))
+    bench.kvs.put_bytes("funcs/f", loaded_body(2))
+    assert functions.get("f")(None) == 1
+    functions.reload("f")
+    assert functions.get("f")(None) == 2
+
+
+def test_a_new_body_that_does_not_load_leaves_the_old_one(bench: Bench) -> None:
+    functions = Functions(bench.kvs.get, None)
+    bench.kvs.put_bytes("funcs/f", loaded_body(1))
+    functions.pin("f")
+    bench.kvs.put_bytes("funcs/f", b"\x80 no pickle")
+    with pytest.raises(LoadError, match="'f' cannot be loaded"):
+        functions.reload("f")
+    assert functions.get("f")(None) == 1
+
+
+def test_missing_and_broken_functions_raise_errors(bench: Bench) -> None:
+    functions = Functions(bench.kvs.get, None)
+    with pytest.raises(FunctionNotFoundError, match="'none'"):
+        functions.get("none")
+    bench.register("number", 5)
+    with pytest.raises(LoadError, match="not a function but a int"):
+        functions.get("number")
+
+    class Exits:
+        def __init__(self, library: object) -> None:
+            raise SystemExit
+
+    bench.register("exits", (Exits, ()))
+    with pytest.raises(LoadError, match="SystemExit"):
+        functions.pin("exits")
+    assert functions.names() == []
+    assert functions.loading_since is None
+
+
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Programs]:
+    """Programs in this process, which is no executor afterwards."""
+    monkeypatch.setattr(sys, "meta_path", sys.meta_path.copy())
+    monkeypatch.setattr(sources, "given", None)
+    monkeypatch.setattr(unpickling, "program_modules", None)
+    programs = Programs(tmp_path / "programs", lambda name: b"")
+    yield programs
+    programs.enter(None, {})
+
+
+def register_scaled(bench: Bench, **scales: int) -> None:
+    """Register a function of one module several times, each time with another value of its variable."""
+    archive, manifest = io.BytesIO(), sources.Manifest("", {"its_settings": "/"}, [], "")
+    with zipfile.ZipFile(archive, "w") as files:
+        files.writestr(sources.MANIFEST, json.dumps(manifest._asdict()))
+        files.writestr("its_settings.py", "scale = 0\ndef scaled(): return scale")
+    for name, scale in scales.items():
+        variable = cb.Variable(name="its_settings:scale", value=pickle.dumps(scale))
+        value = cb.Value(named=b"cits_settings\nscaled\n.", variables=[variable], sources=archive.getvalue())
+        bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
+
+
+def test_each_function_has_the_variables_with_which_it_was_registered(
+    bench: Bench, programs: Programs
+) -> None:
+    register_scaled(bench, one=1, ten=10)
+    functions = Functions(bench.kvs.get, None, programs)
+    assert [functions.get(name)() for name in ("one", "ten", "one", "ten", "ten")] == [1, 10, 1, 10, 10]
+    running = functions.get("one")
+    register_scaled(bench, hundred=100)
+    functions.pin("hundred", is_busy=True)
+    assert running() == 1, "another function is pinned while this one runs"
+    assert functions.get("hundred")() == 100
+
+
+def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, programs: Programs) -> None:
+    register_scaled(bench, one=1, ten=10)
+    functions, lock, results = Functions(bench.kvs.get, None, programs), threading.Lock(), list[int]()
+    has_run = threading.Event()
+
+    def work_while(is_waiting: Callable[[], bool]) -> None:
+        results.append(functions.get("ten")())
+        has_run.set()
+
+    running = RunningFunctions(lock, ExecutorLoad(), lambda: None, lambda: None, work_while, programs)
+    request = CallRequest(cb.FunctionCall(), 0, Destination.of_call(cb.FunctionCall()))
+    with lock:
+        function, scaled = running.begin(Run("one", (request,), False)), functions.get("one")
+    with running.waiting(function):
+        assert has_run.wait(WAIT_S)
+    assert [*results, scaled()] == [10, 1]

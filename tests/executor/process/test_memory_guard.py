@@ -1,0 +1,187 @@
+"""Only the executor that uses up the memory is ended."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from subprocess import PIPE
+from threading import Thread
+from types import SimpleNamespace
+
+import pytest
+
+from ray_sched.executor.process import memory_guard
+from ray_sched.executor.process.memory_guard import Guard, Room
+from tests.memory_limit import memory_limit
+from tests.waiting import WAIT_S
+
+SIZE = 2**30
+EXECUTOR = """
+import sys, threading, time
+from pathlib import Path
+from ray_sched.executor.process import memory_guard
+path = Path(sys.argv[1])
+print(memory_guard.register(path), flush=True)
+threading.Thread(target=memory_guard.keep, args=(path.parent,), daemon=True).start()
+exec(sys.stdin.readline())
+time.sleep(1000)
+"""
+GREEDY = {
+    "without letting other threads run": "b'x' * 2**31",
+    "in small steps": "[b'x' * 100_000 for _ in range(20_000)]",
+    "in a process of its own": "import os; os.fork() or b'x' * 2**31",
+}
+
+
+GIB = 2**30
+MACHINE = {"proc/meminfo": "MemTotal: 67108864 kB\nMemAvailable: 33554432 kB\n", "proc/self/cgroup": ""}
+NEW = {
+    "proc/self/cgroup": "0::/a/b\n",
+    "sys/fs/cgroup/a/memory.max": f"{10 * GIB}\n",
+    "sys/fs/cgroup/a/memory.current": f"{6 * GIB}\n",
+    "sys/fs/cgroup/a/memory.stat": f"inactive_file {GIB}\nactive_file {GIB}\nslab_reclaimable {GIB}\n",
+    "sys/fs/cgroup/a/b/memory.max": "max\n",
+}
+HIGH = {**NEW, "sys/fs/cgroup/a/memory.high": f"{8 * GIB}\n"}
+IN_CONTAINER = {
+    "proc/self/cgroup": "5:cpu:/docker/1\n4:memory:/docker/1\n0::/\n",
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": f"{10 * GIB}\n",
+    "sys/fs/cgroup/memory/memory.usage_in_bytes": f"{6 * GIB}\n",
+    "sys/fs/cgroup/memory/memory.stat": f"inactive_file 0\ntotal_inactive_file {GIB}\ntotal_active_file 0\n",
+}
+
+
+def play(root: Path, files: dict[str, str]) -> None:
+    for name, content in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(content)
+
+
+@pytest.mark.parametrize(
+    ("files", "monitor", "room", "total"),
+    [
+        ({}, "0", 31, 64),
+        ({}, "250", 31 - 3.2, 64),
+        (NEW, "0", 6.5, 10),
+        (HIGH, "0", 4.6, 8),
+        (IN_CONTAINER, "0", 4.5, 10),
+    ],
+    ids=["machine", "with Ray's monitor", "version 2", "memory.high", "version 1"],
+)
+def test_the_smallest_limit_counts(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    files: dict[str, str],
+    monitor: str,
+    room: float,
+    total: int,
+) -> None:
+    monkeypatch.setenv("RAY_memory_monitor_refresh_ms", monitor)
+    monkeypatch.delenv("RAY_memory_usage_threshold", raising=False)
+    play(tmp_path, {**MACHINE, **files})
+    found, size, _ = Guard("", str(tmp_path)).room()
+    assert (found / GIB, size / GIB) == (pytest.approx(room), total)
+
+
+@pytest.mark.parametrize(
+    ("full", "guarded", "ended"),
+    [("jobs/a", "a", ["a"]), ("jobs/a", "b", []), ("jobs", "a", []), ("jobs", "b", ["b"])],
+)
+def test_a_guard_ends_only_its_own_executor_and_only_the_largest_in_the_full_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, guarded: str, ended: list[str]
+) -> None:
+    monkeypatch.setenv("RAY_memory_monitor_refresh_ms", "0")
+    limit = {"memory.max": f"{10 * GIB}", "memory.current": f"{10 * GIB}", "memory.stat": ""}
+    play(tmp_path, {f"sys/fs/cgroup/{full}/{name}": content for name, content in limit.items()})
+    play(tmp_path, {**MACHINE, "proc/self/cgroup": f"0::/jobs/{guarded}\n"})
+    with subprocess.Popen(["cat"], stdin=PIPE) as small, subprocess.Popen(["cat"], stdin=PIPE) as large:
+        executors = {"a": small, "b": large}
+        sizes = {small.pid: GIB, large.pid: 8 * GIB}
+        monkeypatch.setattr(memory_guard, "_size", lambda pid: sizes.get(pid, 0))
+        for name, process in executors.items():
+            identity = f"{process.pid} {memory_guard._start_of(process.pid)}\n"
+            play(tmp_path, {f"proc/{process.pid}/cgroup": f"0::/jobs/{name}\n", f"{name}.memory": identity})
+
+        def end_after_one_look(seconds: float) -> None:
+            raise InterruptedError
+
+        monkeypatch.setattr(memory_guard, "time", SimpleNamespace(sleep=end_after_one_look, monotonic=float))
+        with pytest.raises(InterruptedError):
+            Guard(str(tmp_path), str(tmp_path)).run()
+        for name, process in executors.items():
+            process.terminate()
+            assert (process.wait(WAIT_S) == -9) == (name in ended)
+
+
+def test_each_control_group_has_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = memory_guard._own_group_id()
+    monkeypatch.setattr(memory_guard, "_group_of", lambda root, pid: ("another", "job"))
+    assert memory_guard._own_group_id() != own
+
+
+def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, kills = tmp_path / "a.memory", [3]
+    monkeypatch.setattr(memory_guard, "_kernel_kills", lambda: kills[0])
+    monkeypatch.setattr(Guard, "room", lambda guard: Room(-1, 2 * GIB) if path.exists() else Room(0, 0))
+    monkeypatch.setattr(memory_guard, "LONGEST_PAUSE_S", 0.01)
+    with subprocess.Popen([sys.executable, "-c", EXECUTOR, path], stdin=PIPE, stdout=PIPE) as executor:
+        assert executor.stdout is not None and executor.stdout.readline() == b"\n"
+        guard = Thread(target=Guard(os.fspath(tmp_path)).run)
+        guard.start()
+        guard.join(0.2)
+        assert guard.is_alive() and executor.poll() is None
+        kills[0] += 1
+        executor.kill()
+    guard.join(WAIT_S)
+    assert re.search(r"memory ran out: its executor used 0\.\d GB of 2\.1 GB$", path.read_text())
+
+
+@pytest.fixture
+def limited() -> Iterator[list[str]]:
+    with memory_limit(SIZE) as command:
+        yield command
+
+
+@pytest.mark.parametrize("way", GREEDY)
+def test_only_the_greedy_executor_ends(limited: list[str], tmp_path: Path, way: str) -> None:
+    environment = {**os.environ, "RAY_memory_monitor_refresh_ms": "0"}
+    with ExitStack() as stack:
+
+        def start(name: str) -> subprocess.Popen[str]:
+            process = subprocess.Popen(
+                [*limited, sys.executable, "-c", EXECUTOR, str(tmp_path / f"{name}.memory")],
+                env=environment,
+                stdin=PIPE,
+                stdout=PIPE,
+                text=True,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        def tell(process: subprocess.Popen[str], work: str) -> None:
+            assert process.stdin is not None
+            process.stdin.write(f"{work}\n")
+            process.stdin.flush()
+
+        others = [start("first"), start("second")]
+        tell(others[0], "data = b'x' * 300_000_000")
+        greedy = start("third")
+        for process in (*others, greedy):
+            assert process.stdout is not None
+            assert process.stdout.readline() == "\n"
+        tell(greedy, GREEDY[way])
+        assert greedy.wait(WAIT_S) == -9
+        successor = start("third")
+        assert successor.stdout is not None
+        reason = successor.stdout.readline()
+        found = re.fullmatch(r"memory ran out: its executor used (0\.\d) GB of 1\.1 GB\n", reason)
+        assert found and 0.5 <= float(found[1]) <= 0.8, reason
+        assert [process.poll() for process in (*others, successor)] == [None] * 3

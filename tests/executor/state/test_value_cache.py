@@ -1,0 +1,149 @@
+"""The cache of large values that the executors of a machine share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ray_sched.executor.state.lattice_values import revealed
+from ray_sched.executor.state.value_cache import CachedValue, ValueCache
+from ray_sched.kvs.change_counters import ChangeCounters
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.server import KvsServer
+from ray_sched.kvs.store import Store
+from ray_sched.serialization.values import dumps
+from tests.waiting import WAIT_S
+from tests.wire.fakes import FakeAnna, Pusher
+
+IP = "127.0.9.33"
+ELSEWHERE = "127.0.9.34"
+"""An address without change counters, as on another machine."""
+LARGE = np.arange(100_000)
+
+
+class Reader:
+    """Reads values as an executor does."""
+
+    def __init__(
+        self, kvs: KvsClient, *, changes: str = IP, max_bytes: int = 1 << 30, max_age_s: float = 0
+    ) -> None:
+        self.cache = ValueCache(kvs, IP, max_bytes, max_age_s, ChangeCounters(changes))
+
+    def read(self, key: str) -> tuple[Any, bool]:
+        """Return the value, and whether it came from the cache's files."""
+        lattice = self.cache.get_many({key: True})[key]
+        assert lattice is not None
+        value = revealed(lattice, True)
+        self.cache.keep(key, lattice, value)
+        self.cache.prepare([key])
+        return value, isinstance(lattice, CachedValue)
+
+
+@pytest.fixture
+def kvs() -> Iterator[KvsClient]:
+    store = Store()
+    server = KvsServer(IP, store)
+    server.start()
+    with KvsClient(IP, IP, timeout_s=1.0) as client:
+        yield client
+    ValueCache(client, IP, 1, 0, ChangeCounters(IP)).clear()
+    server.stop()
+    store.close()
+
+
+@pytest.mark.parametrize("changes", [IP, ELSEWHERE])
+def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient, changes: str) -> None:
+    one, other = Reader(kvs, changes=changes), Reader(kvs, changes=changes)
+    kvs.put_bytes("key/1", dumps(LARGE))
+    assert [one.read("key/1")[1], one.read("key/1")[1], other.read("key/1")[1]] == [False, True, True]
+    for number in range(5):
+        kvs.put_bytes("key/1", dumps(LARGE + number))
+        for reader in (one, other):
+            value, _ = reader.read("key/1")
+            assert value[0] == number
+            value[0] = -1  # a function may change its own
+    assert one.cache.keys() == ["key/1"]
+
+
+def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp() -> None:
+    with (
+        closing(Pusher()) as pusher,
+        closing(FakeAnna(ELSEWHERE, pusher)),
+        KvsClient(ELSEWHERE, IP, timeout_s=WAIT_S) as kvs,
+    ):
+        reader, now = Reader(kvs, changes=ELSEWHERE), int(time.time() * 10)
+        for number in range(2):
+            kvs.put("new", LWW(now + 600, dumps(LARGE + number)))
+            assert reader.read("new")[0][0] == number
+        kvs.put("old", LWW(now - 600, dumps(LARGE)))
+        assert [reader.read("old")[1] for _ in range(2)] == [False, True]
+        reader.cache.clear()
+
+
+def test_an_executor_that_caches_an_old_value_late_does_not_replace_the_new_one(kvs: KvsClient) -> None:
+    one, slow = Reader(kvs), Reader(kvs)
+    kvs.put_bytes("key", dumps(LARGE))
+    old = slow.cache.get_many({"key": True})["key"]
+    kvs.put_bytes("key", dumps(LARGE + 1))
+    one.read("key")
+    slow.cache.keep("key", old, LARGE)
+    assert one.read("key")[0][0] == 1
+
+
+def test_each_argument_has_memory_of_its_own(kvs: KvsClient) -> None:
+    reader = Reader(kvs)
+    kvs.put_bytes("key", dumps(LARGE))
+    reader.read("key")
+    cached = reader.cache.get_many({"key": True})["key"]
+    assert isinstance(cached, CachedValue)
+    one, other = cached.load(), cached.load()
+    one[0] = -1
+    assert other[0] == 0
+
+
+def test_small_values_are_current(kvs: KvsClient) -> None:
+    reader = Reader(kvs)
+    for number in range(5):
+        kvs.put_bytes("small", dumps(number))
+        assert [reader.read("small")[0] for _ in range(2)] == [number] * 2
+    kvs.remove("small")
+    assert reader.cache.get_many({"small": True}) == {"small": None}
+
+
+def test_the_least_recently_used_values_go_first(kvs: KvsClient) -> None:
+    reader = Reader(kvs, max_bytes=2_000_000)  # two of 800,000 bytes
+    for key in "abc":
+        kvs.put_bytes(key, dumps(LARGE))
+    for key in "abac":
+        reader.read(key)
+    assert reader.cache.keys() == ["a", "c"]
+
+
+def test_an_executor_that_ends_clears_the_cache_for_a_moment_only(kvs: KvsClient) -> None:
+    one, ending = Reader(kvs), Reader(kvs)
+    kvs.put_bytes("key", dumps(LARGE))
+    one.read("key")
+    ending.cache.clear()
+    assert one.cache.keys() == []
+    assert [one.read("key")[1] for _ in range(3)] == [True, False, True]  # it had mapped the file before
+
+
+def test_without_a_cache_each_read_asks_the_store(kvs: KvsClient) -> None:
+    reader = Reader(kvs, max_bytes=0)
+    kvs.put_bytes("key", dumps(LARGE))
+    assert [reader.read("key")[1] for _ in range(2)] == [False, False]
+
+
+def test_an_original_store_is_asked_once_per_max_age(kvs: KvsClient) -> None:
+    reader = Reader(kvs, changes=ELSEWHERE, max_age_s=600)
+    kvs.put_bytes("key", dumps(LARGE))
+    reader.read("key")
+    kvs.put_bytes("key", dumps(LARGE + 1))
+    value, is_cached = reader.read("key")
+    assert (value[0], is_cached) == (0, True)

@@ -1,0 +1,80 @@
+"""A program's own classes, whose objects come back from other processes."""
+
+from __future__ import annotations
+
+import enum
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+from ray_sched.serialization import unpickling
+
+PROGRAM = """
+import enum, sys
+import cloudpickle
+
+class Point:
+    unit = "m"
+    def __init__(self, x): self.x = x
+    def text(self): return "sent"
+
+class Color(enum.Enum):
+    RED = 1
+
+sys.stdout.buffer.write(cloudpickle.dumps([Point(1), Color.RED]))
+"""
+
+
+class Point:
+    unit = "km"
+
+    def __init__(self, x: int) -> None:
+        self.x = x
+
+    def text(self) -> str:
+        return "own"
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+@pytest.fixture(scope="module")
+def sent() -> bytes:
+    """Objects of another program, whose classes have the same names."""
+    return subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, timeout=60).stdout
+
+
+@pytest.fixture
+def is_main(monkeypatch: pytest.MonkeyPatch) -> None:
+    for own in (Point, Color):
+        monkeypatch.setattr(own, "__module__", "__main__")
+        monkeypatch.setattr(sys.modules["__main__"], own.__name__, own, raising=False)
+
+
+@pytest.mark.usefixtures("is_main")
+def test_objects_have_the_programs_own_classes(sent: bytes) -> None:
+    point, color = unpickling.load(sent)
+    assert isinstance(point, Point) and color is Color.RED
+    assert (point.x, point.unit, point.text()) == (1, "km", "own")
+
+
+def _loaded(sent: bytes) -> Any:
+    point, color = unpickling.load(sent)
+    return point.x, point.text(), color.name
+
+
+def test_a_class_that_the_program_does_not_have_is_made(sent: bytes) -> None:
+    assert _loaded(sent) == (1, "sent", "RED")
+
+
+@pytest.mark.usefixtures("is_main")
+def test_an_executor_uses_the_sent_code_without_the_programs_module(
+    sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unpickling, "program_modules", frozenset())
+    assert _loaded(sent) == (1, "sent", "RED")
+    monkeypatch.setattr(unpickling, "program_modules", frozenset({"__main__"}))
+    assert _loaded(sent) == (1, "own", "RED")
