@@ -36,7 +36,7 @@ from benchmarks.scheduler import ENVIRONMENT, START_S, Scheduler
 from ray_sched.cluster.launch import config_loading
 from ray_sched.errors import TimedOutError
 from ray_sched.serialization.values import loads, to_value
-from ray_sched.sim.outcome import Outcome
+from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.traffic import Arrival, arrivals
 from ray_sched.sim.world import simulate
@@ -225,7 +225,7 @@ def compare(policy: str, file: str, shares: Sequence[float]) -> list[dict[str, A
     return rows
 
 
-def row(policy: str, scenario: Scenario, real: Measured, simulated: Outcome) -> dict[str, Any]:
+def row(policy: str, scenario: Scenario, real: Measured, simulated: SimulationResult) -> dict[str, Any]:
     return {
         "policy": policy,
         "load": scenario.load,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -104,3 +105,9 @@ def test_the_core_has_no_clock_no_threads_and_no_network() -> None:
 def test_all_sockets_come_from_contexts_with_keep_alive() -> None:
     makers = [file for file in ROOT.rglob("*.py") if "zmq.Context(" in file.read_text()]
     assert makers == [ROOT / "wire/sockets.py"]
+
+
+def test_no_class_name_is_used_twice() -> None:
+    trees = [ast.parse(file.read_text()) for file in ROOT.rglob("*.py")]
+    names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
+    assert not [name for name, count in names.items() if count > 1 and not name.startswith("_")]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
-from ray_sched.client.calls.arguments import Needs, add_arguments
+from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.runtime import nesting
@@ -115,7 +115,7 @@ def build_call(
     what: str,
     name: str,
     args: Sequence[Any],
-    needs: Needs,
+    needs: ArgumentDependencies,
     keywords: Mapping[str, Any] | None = None,
     *,
     id: str = "",
@@ -167,7 +167,7 @@ def build_small_call(
 @lru_cache(maxsize=1024)
 def _head(name: str, depth: int, common: tuple[str, str, int, str]) -> bytes:
     reply_to, consistency, prints, origin = common
-    call = build_call("", name, (), Needs(), reply_to=reply_to, consistency=consistency)
+    call = build_call("", name, (), ArgumentDependencies(), reply_to=reply_to, consistency=consistency)
     call.depth, call.prints, call.arguments.origin = depth, prints, origin
     return call.SerializeToString()
 
@@ -175,7 +175,7 @@ def _head(name: str, depth: int, common: tuple[str, str, int, str]) -> bytes:
 def build_dag_call(
     name: str,
     args: Mapping[str, Sequence[Any]],
-    needs: Needs,
+    needs: ArgumentDependencies,
     continuation: Continuation | None = None,
     *,
     id: str = "",

@@ -25,7 +25,7 @@ from ray_sched.core.calls.programs import program_of
 from ray_sched.core.executing.events import DepartArrived
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.io.io_thread import IoThread
-from ray_sched.executor.parts import Parts
+from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
@@ -77,7 +77,7 @@ class ExecutorServer:
 
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
-        self._parts = parts = Parts(
+        self._parts = parts = Components(
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process
         )
         self._run_thread = RunThread(parts, self._on_departed)

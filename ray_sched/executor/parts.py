@@ -28,7 +28,7 @@ from ray_sched.core.executing.run_log import NOT_STARTED
 from ray_sched.core.executing.run_queue import ExecutorQueue, Key
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.loaded_functions import PREFIX, Functions
-from ray_sched.executor.code.program_modules import Programs
+from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.io import held_results, received_numbers
 from ray_sched.executor.io.answers import Answers
 from ray_sched.executor.io.outbox import Outbox
@@ -83,7 +83,7 @@ class FunctionsChanged:
     names: tuple[str, ...]
 
 
-class Arrivals:
+class EventQueue:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
     def __init__(
@@ -118,7 +118,7 @@ class Arrivals:
             self.has_pins = True
 
 
-class Parts:
+class Components:
     """Raises PortTakenError or ConfigError if a port cannot be bound.
 
     Only the thread that holds `lock` may use `queue`, `functions`, `answers` and `runner`. It releases the
@@ -145,7 +145,7 @@ class Parts:
         self.outbox = Outbox(self._context, make_room(self._context), keys)
         self.prints = Prints(self.outbox, self.place)
         self.generators = Generators(self.outbox, self.place)
-        self.arrivals = Arrivals(self._takes, self.generators)
+        self.arrivals = EventQueue(self._takes, self.generators)
         self.kvs = KvsClient(
             config.kvs_host,
             ip,
@@ -225,7 +225,7 @@ class Parts:
             config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.cache.piece
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
-        self.programs = Programs(folder, self._stored_program) if owns_process else None
+        self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
         self.functions = Functions(
             self.cache.function, self.library, self.programs, OriginalLibrary(self.library)
         )

@@ -20,7 +20,7 @@ from ray_sched.journal.record_file import RecordFile, read, restored
 MARK_BYTES: Final = 1 << 14
 
 
-class Snapshot:
+class LogSnapshot:
     """The calls that were in some files, in no particular order. They are parsed when they are read."""
 
     def __init__(self, contents: list[bytes], executors: Set[Address] | None = None) -> None:
@@ -40,7 +40,7 @@ class _Half:
 
     def __init__(self, path: Path, size: int) -> None:
         self.file = RecordFile(path, size)
-        self.latest = max((call.at for call in Snapshot([self.file.content()])), default=0.0)
+        self.latest = max((call.at for call in LogSnapshot([self.file.content()])), default=0.0)
         self._marks: list[tuple[float, int]] = []
         """A time and a position: no call before the position is later than the time."""
 
@@ -95,9 +95,9 @@ class CallLog:
                 for call in calls:
                     self.add(call)
 
-    def snapshot(self, after: float = -math.inf, executors: Set[Address] | None = None) -> Snapshot:
+    def snapshot(self, after: float = -math.inf, executors: Set[Address] | None = None) -> LogSnapshot:
         """As `SentCalls.snapshot`."""
-        return Snapshot([self._full.content(after), self._current.content(after)], executors)
+        return LogSnapshot([self._full.content(after), self._current.content(after)], executors)
 
     def close(self) -> None:
         """Delete the log: the scheduler was stopped, and no call is lost. Can be repeated."""

@@ -48,7 +48,7 @@ EXECUTOR_PORTS: Final = ("pin", "call", "schedule", "trigger")
 """Ports that this class connects to, besides "unpin"."""
 
 
-class Outcome(Enum):
+class SendOutcome(Enum):
     FULL = auto()
     """The first message is held for the executor."""
     ROOM = auto()
@@ -58,8 +58,8 @@ class Outcome(Enum):
     DROPPED = auto()
 
 
-class Report(NamedTuple):
-    outcome: Outcome
+class SendReport(NamedTuple):
+    outcome: SendOutcome
     address: Address
     kind: str = ""
     message: bytes = b""
@@ -77,7 +77,7 @@ class ExecutorSender:
         self._connected = Channels(context, most, host_names=False, keys=keys, only_connected=True)
         self._layout = layout
         self._drop = drop
-        self._reports: list[Report] = []
+        self._reports: list[SendReport] = []
         self._next = defaultdict[str, defaultdict[Address, list[bytes]]](
             lambda: defaultdict(list), {kind: defaultdict(list) for kind in HELD}
         )
@@ -124,7 +124,7 @@ class ExecutorSender:
             else:
                 del self._unpins[address]
 
-    def flush(self, now: float) -> list[Report]:
+    def flush(self, now: float) -> list[SendReport]:
         """Send the messages of this turn, and try held ones again. Return what happened since the last
         time."""
         if self._unpins:
@@ -145,9 +145,9 @@ class ExecutorSender:
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
                     self._hold(address, kind, left, now)
-                    self._reports.append(Report(Outcome.FULL, address))
+                    self._reports.append(SendReport(SendOutcome.FULL, address))
                 elif left:
-                    self._reports.append(Report(Outcome.UNSENDABLE, address))
+                    self._reports.append(SendReport(SendOutcome.UNSENDABLE, address))
                     self._drop_all(address, kind, left)
             executors.clear()
         reports, self._reports = self._reports, []
@@ -159,9 +159,9 @@ class ExecutorSender:
             sent = self._sockets.send_all(self._place(address, base), messages)
         except BadMessageError as error:
             self._drop("send", error)
-            self._reports.append(Report(Outcome.UNSENDABLE, address))
+            self._reports.append(SendReport(SendOutcome.UNSENDABLE, address))
             for message in messages:
-                self._reports.append(Report(Outcome.DROPPED, address, kind, message))
+                self._reports.append(SendReport(SendOutcome.DROPPED, address, kind, message))
             return []
         return messages[sent:]
 
@@ -180,7 +180,7 @@ class ExecutorSender:
     def _drop_all(self, address: Address, kind: str, messages: Iterable[bytes]) -> None:
         for message in messages:
             self._drop("send", f"executor {address[0]}:{address[1]} takes no more messages")
-            self._reports.append(Report(Outcome.DROPPED, address, kind, message))
+            self._reports.append(SendReport(SendOutcome.DROPPED, address, kind, message))
 
     def _retry(self, now: float) -> None:
         """Send held messages while there is room, and drop those that were held for too long."""
@@ -206,7 +206,7 @@ class ExecutorSender:
             if any(of_executor.values()) or not self._has_room(address, of_executor):
                 held[address] = of_executor
             else:
-                self._reports.append(Report(Outcome.ROOM, address))
+                self._reports.append(SendReport(SendOutcome.ROOM, address))
 
     def _has_room(self, address: Address, kinds: Iterable[str]) -> bool:
         """Return whether the executor's sockets take more. They may not, if the held messages were

@@ -33,7 +33,7 @@ from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, 
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.stats.call_counts import CallCounts
 from ray_sched.errors import BadMessageError, NoResourcesError
-from ray_sched.ingress.executor_sender import ExecutorSender, Outcome
+from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.serialization.values import failure
@@ -202,15 +202,15 @@ class ExecutorUpdates:
     def flush(self, now: float) -> None:
         """Send the messages of this turn, and take in what could not be sent."""
         for outcome, address, kind, message in self._out.flush(now):
-            if outcome is Outcome.DROPPED:
+            if outcome is SendOutcome.DROPPED:
                 self._on_unsent(kind, message)
-            elif outcome is Outcome.ROOM:
+            elif outcome is SendOutcome.ROOM:
                 self._table.relieve(address)
                 self._events.add(SendsResumed(address))
             else:
-                self._table.suspect(address, full=outcome is Outcome.FULL)
+                self._table.suspect(address, full=outcome is SendOutcome.FULL)
                 self._events.add(SendsBlocked(address))
-            if outcome is Outcome.FULL:
+            if outcome is SendOutcome.FULL:
                 self._counts["full"] += 1
                 self._counts.warn(
                     "an executor gets no calls for now", "{}:{} takes no more messages".format(*address)

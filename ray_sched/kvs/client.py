@@ -22,7 +22,7 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError
-from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, Send
+from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, SendRequest
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
 from ray_sched.kvs.timestamps import Timestamps
@@ -57,7 +57,7 @@ MAX_OPERATIONS: Final = 100_000
 """How many operations may be in flight."""
 
 
-class Relay(Protocol):
+class RelayConnection(Protocol):
     """Exchanges messages with the store for a client that accepts no connections:
     `client/transport/connection.py`."""
 
@@ -89,7 +89,7 @@ class KvsClient:
         retries: int = 2,
         routing_ports: int = 1,
         keys: Keys | None = None,
-        relay: Relay | None = None,
+        relay: RelayConnection | None = None,
     ) -> None:
         self._timeout_s = timeout_s
         self._timestamps = Timestamps()
@@ -348,14 +348,14 @@ class KvsClient:
 
     def _carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, SendRequest):
                 self._send(effect)
             elif isinstance(effect, Reconnect):
                 self._servers.drop(effect.address, effect.older_than)
             else:
                 self._on_done.pop(effect.operation)(effect.error)
 
-    def _send(self, effect: Send) -> None:
+    def _send(self, effect: SendRequest) -> None:
         try:
             send = self._servers.send if self._relay is None else self._relay.send_to_store
             sent = send(effect.address, effect.message)

@@ -44,7 +44,7 @@ MAX_CACHED_KEYS: Final = 100_000
 RETRIED_ERRORS: Final = (anna.WRONG_THREAD, anna.TIMEOUT, anna.NO_SERVERS)
 
 
-class Send(NamedTuple):
+class SendRequest(NamedTuple):
     address: str
     message: bytes
 
@@ -61,7 +61,7 @@ class Completed(NamedTuple):
     error: RaySchedError | None
 
 
-Effect = Send | Reconnect | Completed
+Effect = SendRequest | Reconnect | Completed
 
 
 @dataclass(eq=False)
@@ -315,7 +315,7 @@ class Exchange:
                 keys=group,
                 request_id=self._new_request_id(operation),
             )
-            effects.append(Send(address, request.SerializeToString()))
+            effects.append(SendRequest(address, request.SerializeToString()))
         return effects
 
     def _request_values(self, operation: Operation, now: float) -> list[Effect]:
@@ -339,7 +339,7 @@ class Exchange:
             pair.CopyFrom(operation.tuples[key])
             pair.address_cache_size = len(servers)
         effects: list[Effect] = [
-            Send(address, request.SerializeToString()) for address, request in requests.items()
+            SendRequest(address, request.SerializeToString()) for address, request in requests.items()
         ]
         return effects + self._settle(operation, now)
 

@@ -21,7 +21,7 @@ VALUE_OVERHEAD_BYTES: Final = 100
 """What each value of a set or a version takes in memory beside its bytes."""
 
 
-class Change(NamedTuple):
+class RowChange(NamedTuple):
     """What a write has changed."""
 
     rows: dict[int, Lattice | None]
@@ -43,7 +43,7 @@ class StoredValue(ABC):
     def lattice(self) -> Lattice | None:
         """The whole value. None before the first write."""
 
-    def merge(self, written: Lattice, *, replaces: bool = False) -> Change | None:
+    def merge(self, written: Lattice, *, replaces: bool = False) -> RowChange | None:
         """Merge a lattice of the same type. Returns None if that changes nothing.
 
         With `replaces`, a last-writer-wins value wins whatever its timestamp.
@@ -60,7 +60,7 @@ class StoredValue(ABC):
         return change._replace(undo=undo)
 
     @abstractmethod
-    def _merge(self, written: Lattice, replaces: bool) -> Change | None: ...
+    def _merge(self, written: Lattice, replaces: bool) -> RowChange | None: ...
 
     @abstractmethod
     def load(self, row: int, lattice: Lattice) -> None:
@@ -78,7 +78,7 @@ class Single(StoredValue):
     _written_at = 0
     """The timestamp that a write needs to win."""
 
-    def _merge(self, written: Lattice, replaces: bool) -> Change | None:
+    def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
         before, written_before = self.lattice, self._written_at
         merged = written
         if isinstance(written, LWW):
@@ -99,7 +99,7 @@ class Single(StoredValue):
             self.lattice, self._written_at = before, written_before
 
         self.lattice = merged
-        return Change({0: merged}, _length(merged) - _length(before), undo)
+        return RowChange({0: merged}, _length(merged) - _length(before), undo)
 
     def load(self, row: int, lattice: Lattice) -> None:
         self.lattice = lattice
@@ -129,7 +129,7 @@ class Members(StoredValue):
     def lattice(self) -> SetLattice:
         return self.kind(frozenset(self._members))  # type: ignore[call-arg, return-value]
 
-    def _merge(self, written: Lattice, replaces: bool) -> Change | None:
+    def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
         assert isinstance(written, SetLattice)
         added = written.values - self._members
         if not added and self._rows:
@@ -142,7 +142,7 @@ class Members(StoredValue):
 
         self._members |= added
         self._rows += 1
-        return Change({row: type(written)(added)}, _size(added), undo)
+        return RowChange({row: type(written)(added)}, _size(added), undo)
 
     def load(self, row: int, lattice: Lattice) -> None:
         assert isinstance(lattice, SetLattice)
@@ -151,7 +151,7 @@ class Members(StoredValue):
         self._rows = max(self._rows, row + 1)
 
 
-class Versions(StoredValue):
+class CausalVersions(StoredValue):
     """The concurrent versions of a causal value."""
 
     def __init__(self, kind: type[Lattice]) -> None:
@@ -170,7 +170,7 @@ class Versions(StoredValue):
         assert issubclass(self.kind, Causal)
         return self.kind.of_versions(versions)
 
-    def _merge(self, written: Lattice, replaces: bool) -> Change | None:
+    def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
         assert isinstance(written, Causal)
         before: list[tuple[VectorClock, tuple[int, Content] | None]] = []
         rows: dict[int, Lattice | None] = {}
@@ -210,7 +210,7 @@ class Versions(StoredValue):
             for clock, version in reversed(before):
                 self._set(clock, version)
 
-        return Change(rows, added_bytes, undo) if before else None
+        return RowChange(rows, added_bytes, undo) if before else None
 
     def _comparable(self, clock: VectorClock) -> Iterator[VectorClock]:
         """Return the versions that may include this one, or the other way round.
@@ -251,4 +251,4 @@ def _size(values: frozenset[bytes]) -> int:
 def empty_value(kind: type[Lattice]) -> StoredValue:
     if issubclass(kind, SetLattice):
         return Members(kind)
-    return Versions(kind) if issubclass(kind, Causal) else Single(kind)
+    return CausalVersions(kind) if issubclass(kind, Causal) else Single(kind)

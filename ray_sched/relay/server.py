@@ -39,7 +39,7 @@ from ray_sched.wire.relay_protocol import (
     REACHED,
     WELCOME,
     Message,
-    Session,
+    RelaySession,
 )
 from ray_sched.wire.sockets import (
     ADDRESS,
@@ -75,7 +75,7 @@ ROUTING_PORTS: Final = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_RO
 class _Client:
     """A session, and its sockets."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: RelaySession) -> None:
         self.session = session
         self.peer = b""
         """The present connection; empty if there is none."""
@@ -200,7 +200,7 @@ class Relay:
         _, id, confirmed, addresses = hello.parts
         client = self._clients.get(id)
         if client is None:
-            client = self._clients[id] = _Client(Session(hello.received, int(confirmed)))
+            client = self._clients[id] = _Client(RelaySession(hello.received, int(confirmed)))
             try:
                 self._bind(client, addresses.decode().split())
             except zmq.ZMQError:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from ray_sched.core.placement.executor import Address
 
 
-class Outcome:
+class SimulationResult:
     """Shares are from 0 to 1, or NaN. The attributes `all_...` count all calls; the others those after
     `warm_up_s`."""
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.errors import ConfigError
 from ray_sched.sim.elastic import Moment
-from ray_sched.sim.outcome import Outcome
+from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 
 
@@ -18,10 +18,10 @@ class Simulated(NamedTuple):
     policy: str
     value: str
     """The value of the option that `--vary` names."""
-    outcome: Outcome
+    outcome: SimulationResult
 
 
-CSV_COLUMNS: Final[dict[str, Callable[[Outcome], float]]] = {
+CSV_COLUMNS: Final[dict[str, Callable[[SimulationResult], float]]] = {
     "arrivals": lambda o: o.arrivals,
     "completed": lambda o: o.completed,
     "refused": lambda o: o.refused,
@@ -37,7 +37,7 @@ CSV_COLUMNS: Final[dict[str, Callable[[Outcome], float]]] = {
     "left_out": lambda o: o.left_out,
     "scheduler_utilization": lambda o: o.scheduler_utilization,
 }
-TABLE: Final[tuple[tuple[str, int, Callable[[Outcome], str]], ...]] = (
+TABLE: Final[tuple[tuple[str, int, Callable[[SimulationResult], str]], ...]] = (
     ("calls", 9, lambda o: str(o.arrivals)),
     ("refused", 10, lambda o: _percent(o.refused_share)),
     ("p50 ms", 10, lambda o: _rounded(o.quantile_s(0.5) * 1e3)),

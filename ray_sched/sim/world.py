@@ -14,7 +14,7 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.elastic import PERIOD_S, ElasticNodes
-from ray_sched.sim.outcome import Outcome
+from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.simulated_executor import Cache, SimulatedExecutor
 from ray_sched.sim.simulated_group import Call, SimulatedGroup
@@ -26,7 +26,7 @@ SETTLE_S = 1.0
 """Seconds before the first call, in which executors report and groups gossip."""
 
 
-def simulate(scenario: Scenario, config: Config) -> Outcome:
+def simulate(scenario: Scenario, config: Config) -> SimulationResult:
     """Run the scenario with the policy, periods and limits of a configuration. Raises ConfigError."""
     scenario.check()
     return World(scenario, scenario.config(config)).run()
@@ -70,14 +70,14 @@ class World:
             self._executors[address] = SimulatedExecutor(
                 address, self._caches[ip], self._clock, self, reports_load=scenario.reports == "load"
             )
-        self._outcome = Outcome(self._executors, scenario.warm_up_s, scenario.duration_s)
+        self._outcome = SimulationResult(self._executors, scenario.warm_up_s, scenario.duration_s)
         self._elastic: ElasticNodes | None = None
         if scenario.node_start_s:
             (group,) = self._groups
             group.expect_executors()
             self._elastic = ElasticNodes(self._executors, group, config, self._clock, scenario.node_start_s)
 
-    def run(self) -> Outcome:
+    def run(self) -> SimulationResult:
         clock, scenario = self._clock, self._scenario
         if self._elastic is None:
             self._pin_functions()

@@ -77,7 +77,7 @@ class Message(NamedTuple):
         return cls(number, received, parts)
 
 
-class Session:
+class RelaySession:
     """One side of a session: the numbers, and the messages that may have to be sent again."""
 
     def __init__(self, sent: int = 0, received: int = 0) -> None:

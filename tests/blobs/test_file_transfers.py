@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs import file_transfers, shared_files
-from ray_sched.client.calls.arguments import Needs, add_arguments
+from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.wire import cloudburst_pb2 as cb
 
 
@@ -64,6 +64,6 @@ def test_the_server_goes_on_after_a_failed_accept(monkeypatch):
 
 def test_objects_of_numpy_that_own_no_memory_can_be_arguments():
     for argument in (np.poly1d(np.ones(100_000)), np.frombuffer(bytes(800_000)), np.str_("x" * 100_000)):
-        needs, arguments = Needs(), cb.Arguments()
+        needs, arguments = ArgumentDependencies(), cb.Arguments()
         add_arguments(arguments, "call", [argument], needs, shares=True, by_name=False)
         assert np.all(shared_files.read(arguments.values[0].shared) == argument)

@@ -15,16 +15,16 @@ from ray_sched.core.executing.events import (
     CallArrived,
     DagRequest,
     DepartArrived,
+    DropDuplicate,
     Effect,
     Event,
     Fail,
     Finished,
-    Forget,
     KeysExist,
     Leave,
     Loaded,
     PinArrived,
-    Report,
+    ReportPins,
     Run,
     ScheduleArrived,
     Tick,
@@ -139,7 +139,7 @@ def test_every_schedule_ends_exactly_once(steps: list[tuple[str, str, str, str]]
     ended: Counter[int] = Counter()
 
     def note(effects: list[Effect]) -> None:
-        ended.update(effect.entry for effect in effects if isinstance(effect, (Fail, Forget)))
+        ended.update(effect.entry for effect in effects if isinstance(effect, (Fail, DropDuplicate)))
 
     for number, (kind, call, function, source) in enumerate(steps):
         if kind == "s":
@@ -161,7 +161,7 @@ def test_a_pin_that_was_being_loaded_when_it_departed_is_refused() -> None:
     feed(queue, PinArrived(pin("f")))
     queue.next_work()
     feed(queue, DepartArrived())
-    assert feed(queue, Loaded(pin("f"))) == [Report(), AnswerPin(pin("f"), False)]
+    assert feed(queue, Loaded(pin("f"))) == [ReportPins(), AnswerPin(pin("f"), False)]
     assert queue.functions == ()
 
 
@@ -186,7 +186,10 @@ def test_a_schedule_without_its_dag_runs() -> None:
 def test_at_most_a_thousand_pins_wait() -> None:
     queue = new_queue()
     assert feed(queue, *(PinArrived(pin(f"f{number}")) for number in range(1000))) == []
-    assert feed(queue, PinArrived(pin("late"))) == [Report(), AnswerPin(pin("late"), False, cb.NO_RESOURCES)]
+    assert feed(queue, PinArrived(pin("late"))) == [
+        ReportPins(),
+        AnswerPin(pin("late"), False, cb.NO_RESOURCES),
+    ]
     queue.next_work()
     assert feed(queue, PinArrived(pin("late"))) == []
 

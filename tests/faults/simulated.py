@@ -24,11 +24,11 @@ from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_queue import (
     CallArrived,
     DagRequest,
+    DropDuplicate,
     Event,
     ExecutorQueue,
     Fail,
     Finished,
-    Forget,
     Run,
     ScheduleArrived,
     Tick,
@@ -230,7 +230,7 @@ class Executor(Process):
             if isinstance(effect, Fail):
                 self.world.store(Destination.of_error(effect.schedule).key, "error")
                 self.journal.remove(effect.entry)
-            elif isinstance(effect, Forget):
+            elif isinstance(effect, DropDuplicate):
                 self.journal.remove(effect.entry)
 
     def _ended(self, run: Run, seconds: float) -> None:

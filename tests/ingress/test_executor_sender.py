@@ -13,7 +13,7 @@ from ray_sched.cluster.actor_process import raise_file_limit
 from ray_sched.core.calls.call_messages import SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.ingress import executor_sender
-from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, Outcome
+from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, SendOutcome
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
 from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, make_room
@@ -40,12 +40,12 @@ class Sender:
 
     def flush(self, now: float) -> None:
         executors = {
-            Outcome.FULL: self.full,
-            Outcome.ROOM: self.have_room,
-            Outcome.UNSENDABLE: self.unsendable,
+            SendOutcome.FULL: self.full,
+            SendOutcome.ROOM: self.have_room,
+            SendOutcome.UNSENDABLE: self.unsendable,
         }
         for outcome, address, kind, message in self.out.flush(now):
-            if outcome is Outcome.DROPPED:
+            if outcome is SendOutcome.DROPPED:
                 self.unsent.append((kind, message))
             else:
                 executors[outcome].append(address)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError, TimedOutError
-from ray_sched.kvs.exchange import Completed, Effect, Exchange, Operation, Reconnect, Send
+from ray_sched.kvs.exchange import Completed, Effect, Exchange, Operation, Reconnect, SendRequest
 from ray_sched.kvs.lattices import LWW, SetLattice
 from ray_sched.wire import anna_pb2 as anna
 
@@ -33,7 +33,7 @@ class Client:
         self.completed: list[Completed] = []
 
     def _take(self, effects: list[Effect]) -> None:
-        sent = [effect for effect in effects if isinstance(effect, Send)]
+        sent = [effect for effect in effects if isinstance(effect, SendRequest)]
         self.servers = [effect.address for effect in sent]
         self.requests = [
             kind.FromString(effect.message)

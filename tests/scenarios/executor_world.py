@@ -8,18 +8,18 @@ from ray_sched.core.executing.run_queue import (
     AnswerPin,
     CallArrived,
     CallRequest,
+    CountDropped,
     DepartArrived,
-    Drop,
+    DropDuplicate,
     Event,
     ExecutorQueue,
     Fail,
     Finished,
-    Forget,
     Leave,
-    Load,
     Loaded,
+    LoadFunction,
     PinArrived,
-    Report,
+    ReportPins,
     Run,
     ScheduleArrived,
     Tick,
@@ -125,18 +125,18 @@ class ExecutorWorld:
                 case AnswerPin(pin, success, error):
                     why = f" ({cb.CloudburstError.Name(error)})" if error else ""
                     self._say(f"{'accepts' if success else 'rejects'} the pin of {pin.name}{why}")
-                case Report():
+                case ReportPins():
                     leaving = ", and leaves" if self._queue.departing else ""
                     self._say(f"reports {' '.join(self._queue.functions) or 'no functions'}{leaving}")
                 case Fail(schedule, _, reason, is_source):
                     self._say(f"{schedule.id} fails{' before its first run' if is_source else ''}: {reason}")
-                case Forget(entry):
+                case DropDuplicate(entry):
                     self._say(f"arrival {entry} is not run")
-                case Drop(kind):
+                case CountDropped(kind):
                     self._say(f"dropped: {kind}")
         while self._running is None and not self._has_left and (work := self._queue.next_work()) is not None:
             match work:
-                case Load(pin):
+                case LoadFunction(pin):
                     error = cb.FUNC_NOT_FOUND if pin.name in self._missing else cb.NO_CLOUDBURST_ERROR
                     self._handle(Loaded(pin, error))
                 case Run(function, requests, batched):

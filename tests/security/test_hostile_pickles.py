@@ -21,7 +21,7 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.relay_protocol import HELLO, WELCOME, Session
+from ray_sched.wire.relay_protocol import HELLO, WELCOME, RelaySession
 from ray_sched.wire.relay_protocol import Message as Relayed
 from tests.control.in_process import group
 from tests.security.bait import Bait, lattices, payloads, with_bait
@@ -51,7 +51,7 @@ ANSWERS = (anna.KeyResponse(type=anna.GET), anna.KeyAddressResponse())
 
 def send_to_relay(hostile: list[bytes]) -> None:
     """Send each as a whole message, as a destination, and as a call. The relay refuses PUSH sockets."""
-    session = Session()
+    session = RelaySession()
     hello = partial(session.once, HELLO, b"hostile", b"0", b"")
     with zmq.Context() as context, context.socket(zmq.DEALER) as relay:
         relay.linger, relay.rcvtimeo = 0, int(WAIT_S * 1000)

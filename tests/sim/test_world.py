@@ -10,14 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_sched.config import Config
-from ray_sched.sim.outcome import Outcome
+from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.world import simulate
 
 NO_PERIODS = {"constants.status_period_s": 1e4, "scheduler.executor_timeout_s": 1e6}
 
 
-def run(policy: str, config: dict[str, Any] | None = None, **scenario: Any) -> Outcome:
+def run(policy: str, config: dict[str, Any] | None = None, **scenario: Any) -> SimulationResult:
     config = {"policy.name": policy, **(config or {})}
     return simulate(Scenario(**scenario), Config().replace(**config))
 

@@ -21,7 +21,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 
-class Needs:
+class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
     __slots__ = ("files", "futures")
@@ -33,11 +33,11 @@ class Needs:
         """In shared memory."""
 
 
-NO_NEEDS: Final = Needs()
+NO_DEPENDENCIES: Final = ArgumentDependencies()
 
 
 def add_arguments(
-    arguments: cb.Arguments, what: str, given: Any, needs: Needs, shares: bool, by_name: bool
+    arguments: cb.Arguments, what: str, given: Any, needs: ArgumentDependencies, shares: bool, by_name: bool
 ) -> None:
     """Add Python objects to a message, and what they need to `needs`. Raises BadMessageError.
 
@@ -67,7 +67,7 @@ def add_arguments(
 
 
 def when_complete(
-    needs: Needs, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
+    needs: ArgumentDependencies, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
 ) -> None:
     """Put the results of the futures into the message, and then `send` it.
 

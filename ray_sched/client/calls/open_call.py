@@ -6,7 +6,7 @@ import contextvars
 from dataclasses import dataclass
 from typing import Any
 
-from ray_sched.client.calls.arguments import Needs
+from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
@@ -26,7 +26,7 @@ class OpenCall:
     timeout_s: float
     """For the scheduler's reply."""
     options: Options
-    needs: Needs
+    needs: ArgumentDependencies
     register: Register | None = None
     """Registers its function or DAG if that is due; None if its name is all that is known."""
     items: Items | None = None

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, claim
 from ray_sched.client.calls.arguments import (
-    NO_NEEDS,
-    Needs,
+    NO_DEPENDENCIES,
+    ArgumentDependencies,
     arguments_in,
     messages_in,
     move_into_message,
@@ -129,10 +129,10 @@ class Calls:
             common = self._connection.reply_to, consistency, prints, self.large_values.origin
             if (body := build_small_call(name, args, future.id, common)) is not None:
                 self._begin(
-                    OpenCall(future, ports.FUNCTION_CALL, body, timeout_s, options, NO_NEEDS, register)
+                    OpenCall(future, ports.FUNCTION_CALL, body, timeout_s, options, NO_DEPENDENCIES, register)
                 )
                 return future
-        needs = Needs()
+        needs = ArgumentDependencies()
         message = build_call(
             future.what, name, args, needs, keywords,
             response_key=future.key or "", consistency=consistency,
@@ -158,7 +158,7 @@ class Calls:
         register: Register | None = None,
     ) -> Future[Any]:
         """Call a DAG. For `register` see `OpenCall`. Raises BadMessageError, NotRunningError."""
-        needs = Needs()
+        needs = ArgumentDependencies()
         future = self._future(f"DAG {title(name)!r}", output_key, options)
         message = build_dag_call(
             name, args, needs, continuation,
@@ -188,7 +188,16 @@ class Calls:
             _store_result(message, future.key)
         port = ports.DAG_CALL if is_dag else ports.FUNCTION_CALL
         self._start(
-            OpenCall(future, port, message, timeout_s, DEFAULTS, Needs(), waits_for_room=False, items=items)
+            OpenCall(
+                future,
+                port,
+                message,
+                timeout_s,
+                DEFAULTS,
+                ArgumentDependencies(),
+                waits_for_room=False,
+                items=items,
+            )
         )
         return future
 

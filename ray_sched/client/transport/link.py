@@ -20,7 +20,7 @@ from ray_sched.wire.relay_protocol import (
     HELLO,
     MAX_MESSAGE_BYTES,
     Message,
-    Session,
+    RelaySession,
 )
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
 
@@ -55,7 +55,7 @@ class Link:
         """Where the relay receives for this client: results, the store's answers, those of its routing tier.
         Empty until there was a connection."""
         self._id = uuid.uuid4().bytes
-        self._session = Session()
+        self._session = RelaySession()
         self.is_open = False
         """Whether the relay has answered over the present connection."""
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)

@@ -21,7 +21,7 @@ from ray_sched.core.calls.call_messages import (
     with_temporary_key,
 )
 from ray_sched.core.calls.destination import Destination, of_one_shot
-from ray_sched.core.calls.waiting_calls import CallQueue, Client, WaitingCall, WaitingCalls
+from ray_sched.core.calls.waiting_calls import CallerId, CallQueue, WaitingCall, WaitingCalls
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import SEVERAL
 from ray_sched.core.placement.availability import LONG_US
@@ -137,7 +137,7 @@ class Dispatcher:
     # --- new calls ---
 
     def place(
-        self, call: cb.FunctionCall, now: float, client: Client = b"", message: bytes = b""
+        self, call: cb.FunctionCall, now: float, client: CallerId = b"", message: bytes = b""
     ) -> Dispatched:
         """Place a one-shot call, or let it wait. `message` is the serialized call, if the caller has it.
 
@@ -194,7 +194,7 @@ class Dispatcher:
         self.waiting.add(self.waiting.lanes[kind].one_shot, *calls)
 
     def place_dag(
-        self, call: cb.DagCall, now: float, unix_s: float, call_id: str = "", client: Client = b""
+        self, call: cb.DagCall, now: float, unix_s: float, call_id: str = "", client: CallerId = b""
     ) -> Dispatched:
         """Place every function of a DAG call, or let the call wait. Raises NoSuchDagError,
         NoResourcesError, BadMessageError."""
@@ -402,7 +402,7 @@ class Dispatcher:
 
     # --- the executor for short calls ---
 
-    def _reserved_for(self, queue: CallQueue, client: Client, run_us: int, now: float) -> Executor | None:
+    def _reserved_for(self, queue: CallQueue, client: CallerId, run_us: int, now: float) -> Executor | None:
         """Take in a new call. Return the reserved executor if it gets the call now."""
         reserve = self._reserves.get(queue.kind)
         if reserve is None:  # the DAG is from before a change of the settings
@@ -450,7 +450,7 @@ class Dispatcher:
 
     def _send_dag(
         self, plan: Plan, call: cb.DagCall, call_id: str, now: float, unix_s: float, came_at: float,
-        client: Client, run_us: int, executor: Executor | None,
+        client: CallerId, run_us: int, executor: Executor | None,
     ) -> Dispatched:  # fmt: skip
         """Place a DAG call on executors that report their load. One of them has room: `executor`, if
         given."""

@@ -24,7 +24,7 @@ from ray_sched.errors import QueueFullError
 from ray_sched.wire.kinds import CPU
 
 LOW_PRIORITY_TURN: Final = 8
-Client = bytes | str
+CallerId = bytes | str
 """A caller's address for results, or its connection."""
 
 
@@ -41,14 +41,14 @@ class WaitingCall(NamedTuple):
     unix_s: float
     to: Plain
     continued: bool = False
-    client: Client = b""
+    client: CallerId = b""
     depth: int = 0
     priority: int = 0
     kind: str = CPU
     """The kind of executor for a one-shot call. A DAG may be replaced by one for other kinds."""
 
 
-Turns = OrderedDict[Client, OrderedDict[str, deque[WaitingCall]]]
+Turns = OrderedDict[CallerId, OrderedDict[str, deque[WaitingCall]]]
 """The calls by client, and by function or DAG. The first entry is next."""
 _NONE: Final[dict[Any, Any]] = {}
 

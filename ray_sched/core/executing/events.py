@@ -66,7 +66,7 @@ class Finished:
 class KeysExist:
     """A request can run whose arguments refer to keys that did not exist before."""
 
-    request: Request
+    request: RunRequest
 
 
 @dataclass(frozen=True)
@@ -284,7 +284,7 @@ class DagRequest:
         return bool(self.sinks)
 
 
-Request = CallRequest | DagRequest
+RunRequest = CallRequest | DagRequest
 
 
 @dataclass(slots=True)
@@ -292,11 +292,11 @@ class Run:
     """Run a function for these requests. There are several only if `batched`."""
 
     function: str
-    requests: tuple[Request, ...]
+    requests: tuple[RunRequest, ...]
     batched: bool
 
 
-class Load(NamedTuple):
+class LoadFunction(NamedTuple):
     """Load the function of a pin, then report `Loaded`."""
 
     pin: internal.PinFunction
@@ -307,7 +307,7 @@ class Leave:
     """A departing executor has nothing left to do."""
 
 
-Work = Run | Load | Leave
+Work = Run | LoadFunction | Leave
 
 
 # --- effects: what follows from an event at once ---
@@ -320,7 +320,7 @@ class AnswerPin(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Report:
+class ReportPins:
     """The pinned functions may have changed: report them to the schedulers."""
 
 
@@ -334,19 +334,19 @@ class Fail(NamedTuple):
     is_source: bool
 
 
-class Forget(NamedTuple):
+class DropDuplicate(NamedTuple):
     """A schedule came twice: the second one is not run."""
 
     entry: int
 
 
-class Drop(NamedTuple):
+class CountDropped(NamedTuple):
     """A message of this kind is not used: count it."""
 
     kind: str
 
 
-Effect = AnswerPin | Report | Fail | Forget | Drop
+Effect = AnswerPin | ReportPins | Fail | DropDuplicate | CountDropped
 
 
 def _reference_of(schedule: cb.DagSchedule) -> cb.Dag.FunctionReference:

@@ -7,10 +7,11 @@ effects, `next_work` returns the next piece of work.
 Rules:
 1. Nothing waits forever. Schedules without triggers and triggers without a schedule expire, and at most
    `limit` of each wait.
-2. Each accepted schedule ends in exactly one way: it runs, or there is a `Fail` or a `Forget` for it.
+2. Each accepted schedule ends in exactly one way: it runs, or there is a `Fail` or a `DropDuplicate` for it.
 3. Arguments do not depend on the order of arrival: they follow `DagSchedule.triggers`. With MULTIEXEC each
    trigger has a run of its own, in the order of arrival.
-4. A `Report` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the place.
+4. A `ReportPins` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the
+place.
 
 A continuation may call the same function again under the same id. So finished calls are not remembered.
 """
@@ -29,22 +30,22 @@ from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     CallRequest,
+    CountDropped,
     DagRequest,
     DepartArrived,
-    Drop,
+    DropDuplicate,
     Effect,
     Event,
     Fail,
     Finished,
-    Forget,
     KeysExist,
     Leave,
-    Load,
     Loaded,
+    LoadFunction,
     PinArrived,
-    Report,
-    Request,
+    ReportPins,
     Run,
+    RunRequest,
     ScheduleArrived,
     Tick,
     TriggerArrived,
@@ -98,7 +99,7 @@ class ExecutorQueue:
         self._limit = limit
         self._pinned: dict[str, bool] = {}
         self._pins: deque[internal.PinFunction] = deque()
-        self._ready: deque[Request] = deque()
+        self._ready: deque[RunRequest] = deque()
         self._waiting: OrderedDict[Key, _Waiting] = OrderedDict()
         """The oldest first."""
         self._orphans: OrderedDict[Key, tuple[float, list[cb.DagTrigger]]] = OrderedDict()
@@ -130,14 +131,14 @@ class ExecutorQueue:
         """Return how many of them have at least this depth. Any thread may call this."""
         return sum(request.depth >= depth for request in list(self._ready)) if depth else len(self._ready)
 
-    def take_not_started(self, *, is_ending: bool = False) -> list[Request]:
+    def take_not_started(self, *, is_ending: bool = False) -> list[RunRequest]:
         """Take the requests off the queue that their callers can send again.
 
         No function of these calls has run yet. With `is_ending`, the executor ends: then that includes calls
         whose other functions wait on other executors, and calls whose results are stored.
         """
-        taken: list[Request] = []
-        kept: deque[Request] = deque()
+        taken: list[RunRequest] = []
+        kept: deque[RunRequest] = deque()
         for request in self._ready:
             to = request.answer_to
             if isinstance(request, CallRequest) or request.schedule.whole:
@@ -184,7 +185,7 @@ class ExecutorQueue:
                 refused: list[Effect] = [AnswerPin(pin, False) for pin in self._pins]
                 self._pins.clear()
                 self._pinned.clear()
-                return [Report(), *refused]
+                return [ReportPins(), *refused]
             case Tick():
                 return list(self._expire(now))
 
@@ -209,7 +210,7 @@ class ExecutorQueue:
         )
 
     @property
-    def first(self) -> Request | None:
+    def first(self) -> RunRequest | None:
         """The request that is next, unless other work comes before, or it may be one of a batch."""
         if not self._ready or self._pins:
             return None
@@ -220,7 +221,7 @@ class ExecutorQueue:
         """Take it off the queue. A one-shot call or a whole chain that ends needs no `Finished`."""
         self._ready.popleft()
 
-    def put_back(self, request: Request) -> None:
+    def put_back(self, request: RunRequest) -> None:
         self._ready.appendleft(request)
 
     def add_call(self, request: CallRequest) -> None:
@@ -231,7 +232,7 @@ class ExecutorQueue:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""
         if self._pins:
-            return Load(self._pins.popleft())
+            return LoadFunction(self._pins.popleft())
         if least_depth:
             deep = next((request for request in self._ready if request.depth >= least_depth), None)
             if deep is None:
@@ -247,7 +248,7 @@ class ExecutorQueue:
             return Leave()
         return None
 
-    def _is_batching(self, request: Request) -> bool:
+    def _is_batching(self, request: RunRequest) -> bool:
         if isinstance(request, CallRequest):
             return False
         return request.reference.batching or self._pinned.get(request.function, False)
@@ -255,7 +256,7 @@ class ExecutorQueue:
     def _more_for(self, first: DagRequest) -> list[DagRequest]:
         batch_key = _batch_key(first)
         batch: list[DagRequest] = []
-        others: list[Request] = []
+        others: list[RunRequest] = []
         while self._ready and len(batch) + 1 < self._batch_size:
             request = self._ready.popleft()
             if isinstance(request, DagRequest) and _batch_key(request) == batch_key:
@@ -289,14 +290,16 @@ class ExecutorQueue:
             return []
         key = (schedule.id, schedule.target_function)
         if key in self._waiting:
-            return [Forget(entry), Drop("schedule")]
+            return [DropDuplicate(entry), CountDropped("schedule")]
         waiting = self._waiting[key] = _Waiting(request, now, tuple(schedule.triggers))
         effects: list[Effect] = []
         _, orphans = self._orphans.pop(key, (now, []))
         self._orphan_count -= len(orphans)
         for trigger in orphans:
             # Once the function is ready, further triggers are duplicates, except with MULTIEXEC.
-            effects += self._join(key, waiting, trigger) if key in self._waiting else [Drop("trigger")]
+            effects += (
+                self._join(key, waiting, trigger) if key in self._waiting else [CountDropped("trigger")]
+            )
         if len(self._waiting) > self._limit:
             effects += self._evict_schedule()
         return effects
@@ -304,13 +307,13 @@ class ExecutorQueue:
     def _join(self, key: Key, waiting: _Waiting, trigger: cb.DagTrigger) -> list[Effect]:
         if waiting.request.reference.type == cb.MULTIEXEC:
             if len(waiting.triggers) >= self._limit:
-                return [Drop("trigger")]
+                return [CountDropped("trigger")]
             waiting.triggers.append(trigger)
             self._start_next(waiting)
             return []
         wanted, source = waiting.wanted, trigger.source
         if source not in wanted or any([t.source == source for t in waiting.triggers]):
-            return [Drop("trigger")]
+            return [CountDropped("trigger")]
         waiting.triggers.append(trigger)
         if len(waiting.triggers) == len(wanted):
             del self._waiting[key]
@@ -347,7 +350,7 @@ class ExecutorQueue:
             self._max_functions and len(taken) >= self._max_functions
         )
         if self._departing or full:
-            return [Report(), AnswerPin(pin, False, cb.NO_RESOURCES)]
+            return [ReportPins(), AnswerPin(pin, False, cb.NO_RESOURCES)]
         self._pins.append(pin)
         return []
 
@@ -357,15 +360,15 @@ class ExecutorQueue:
         for pin in recalled:
             self._pins.remove(pin)
         if function not in self._pinned and not recalled:
-            return [Drop("unpin")]
+            return [CountDropped("unpin")]
         self._pinned.pop(function, None)
-        return [Report(), *(AnswerPin(pin, False) for pin in recalled)]
+        return [ReportPins(), *(AnswerPin(pin, False) for pin in recalled)]
 
     def _on_loaded(self, pin: internal.PinFunction, error: cb.CloudburstError) -> list[Effect]:
         if error or self._departing:
-            return [Report(), AnswerPin(pin, False, error)]
+            return [ReportPins(), AnswerPin(pin, False, error)]
         self._pinned[pin.name] = pin.batching
-        return [Report(), AnswerPin(pin, True)]
+        return [ReportPins(), AnswerPin(pin, True)]
 
     def _expire(self, now: float) -> Iterator[Effect]:
         timeout_s = self._schedule_timeout_s
@@ -390,7 +393,7 @@ class ExecutorQueue:
     def _drop_orphans(self, key: Key) -> list[Effect]:
         _, triggers = self._orphans.pop(key)
         self._orphan_count -= len(triggers)
-        return [Drop("trigger")] * len(triggers)
+        return [CountDropped("trigger")] * len(triggers)
 
     def _evict_schedule(self) -> list[Effect]:
         for key, oldest in self._waiting.items():

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from ray_sched.core.calls.waiting_calls import Client
+from ray_sched.core.calls.waiting_calls import CallerId
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.executor import Executor
 
@@ -32,15 +32,15 @@ class Reserve:
         self._table = table
         self._kind = kind
         self.executor: Executor | None = None
-        self._heavy: dict[Client, float] = {}
+        self._heavy: dict[CallerId, float] = {}
         """When each one had a long call last."""
-        self._light: Client = b""
+        self._light: CallerId = b""
         self._light_at = -math.inf
         """Which light client has called last, and when."""
-        self._holders: set[Client] | None = None
+        self._holders: set[CallerId] | None = None
         """The clients of the other executors, while rule 3 applies."""
 
-    def note(self, client: Client, run_us: int, now: float) -> None:
+    def note(self, client: CallerId, run_us: int, now: float) -> None:
         """Take in a call that is not nested, before an executor is chosen for it."""
         if run_us > SHORT_US:
             self._heavy[client] = now
@@ -52,10 +52,10 @@ class Reserve:
                 self.executor = max(with_room, key=lambda each: (each.client == self._light, each.sent_at))
                 self._table.set_reserved(self.executor, True)
 
-    def is_light(self, client: Client, run_us: int) -> bool:
+    def is_light(self, client: CallerId, run_us: int) -> bool:
         return run_us <= SHORT_US and client not in self._heavy
 
-    def admits(self, client: Client, run_us: int) -> bool:
+    def admits(self, client: CallerId, run_us: int) -> bool:
         return self.is_light(client, run_us) or (self._holders is not None and client not in self._holders)
 
     @property

@@ -19,7 +19,7 @@ from ray_sched.code.function_code import UNAVAILABLE
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
-from ray_sched.executor.code.program_modules import Program, Programs
+from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
 from ray_sched.executor.run.calling import is_plain
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
@@ -45,13 +45,13 @@ class _Loaded:
     body: bytes
     call: Callable[..., Any] | None
     """None until the function is needed."""
-    program: Program | None
+    program: LoadedProgram | None
     code: int = 0
     """The registration that it comes from, or an earlier one: see `FunctionCall.code`."""
     library: object = None
     """What it gets as its first argument."""
     variables: Mapping[str, bytes] = field(default_factory=dict)
-    """As for `Programs.enter`. Other functions of the program may have other values."""
+    """As for `LoadedPrograms.enter`. Other functions of the program may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
@@ -70,7 +70,7 @@ class Functions:
         self,
         read: Callable[[str], Lattice | None],
         library: object,
-        programs: Programs | None = None,
+        programs: LoadedPrograms | None = None,
         original_library: object = None,
         unpinned_limit: int = UNPINNED_LIMIT,
     ) -> None:
@@ -159,7 +159,7 @@ class Functions:
         self._pinned.pop(name, None)
 
     def explain(self, error: BaseException) -> None:
-        """As `Programs.explain`."""
+        """As `LoadedPrograms.explain`."""
         if self._programs is not None:
             self._programs.explain(error)
 
@@ -226,7 +226,7 @@ class Functions:
             self.loading_since = None
 
     def _made(
-        self, value: cb.Value, program: Program | None, library: object, keeps_state: bool
+        self, value: cb.Value, program: LoadedProgram | None, library: object, keeps_state: bool
     ) -> Callable[..., Any]:
         made = self._object_in(value, program)
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
@@ -247,7 +247,7 @@ class Functions:
         made.function = cell.cell_contents = fresh(cell.cell_contents)
         return function
 
-    def _object_in(self, value: cb.Value, program: Program | None) -> Any:
+    def _object_in(self, value: cb.Value, program: LoadedProgram | None) -> Any:
         if not value.named:
             return from_value(value)
         try:

@@ -34,7 +34,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 PYTHON: Final = "{}.{}".format(*sys.version_info)
 
 
-class Program:
+class LoadedProgram:
     """One version of a program."""
 
     def __init__(self, files: Sources, folder: Path) -> None:
@@ -49,10 +49,10 @@ class Program:
         """The variables of modules that were set last, by "module:name"."""
 
 
-State = tuple[Program | None, Mapping[str, bytes]]
+ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
 
 
-class Programs:
+class LoadedPrograms:
     """Only the thread that holds the executor's lock may use it.
 
     Args:
@@ -61,12 +61,12 @@ class Programs:
     """
 
     def __init__(self, folder: Path, fetch: Callable[[str], bytes]) -> None:
-        self.current: Program | None = None
+        self.current: LoadedProgram | None = None
         self.before_change: Callable[[], None] = lambda: None
         """Waits until no task uses the present program."""
         self._folder = folder
         self._fetch = fetch
-        self._known: WeakValueDictionary[str, Program] = WeakValueDictionary()
+        self._known: WeakValueDictionary[str, LoadedProgram] = WeakValueDictionary()
         """Those of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that have the names of the current program's."""
@@ -76,7 +76,7 @@ class Programs:
         sources.given = Sources("", b"")
         own_modules.set_has_program(False)
 
-    def of(self, value: cb.Value) -> Program | None:
+    def of(self, value: cb.Value) -> LoadedProgram | None:
         """Return the program of a function. Raises what `fetch` raises, and OSError if the disk is full."""
         if not value.program and not value.sources:
             return None
@@ -84,7 +84,7 @@ class Programs:
         program = self._known.get(digest)
         if program is None:
             archive = value.sources or self._fetch(value.program)
-            program = Program(Sources(digest, archive), self._unpacked(digest, archive))
+            program = LoadedProgram(Sources(digest, archive), self._unpacked(digest, archive))
             self._known[digest] = program
         return program
 
@@ -104,18 +104,18 @@ class Programs:
         return folder
 
     @property
-    def state(self) -> State:
+    def state(self) -> ProcessState:
         """To which program the process belongs now, and with which variables: what `enter` takes."""
         return self.current, {} if self.current is None else self.current.variables.copy()
 
-    def is_in(self, program: Program | None, variables: Mapping[str, bytes]) -> bool:
+    def is_in(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> bool:
         """Return whether `enter` would change nothing for the functions that are loaded."""
         return program is self.current and (
             program is None
             or all(program.variables.get(name, value) == value for name, value in variables.items())
         )
 
-    def enter(self, program: Program | None, variables: Mapping[str, bytes]) -> None:
+    def enter(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
         """Give the process to a program, or to functions that come without one.
 
         `variables` are pickled values for the program's modules, by "module:name". Raises what importing and
@@ -136,7 +136,7 @@ class Programs:
                     setattr(unpickling.module_of(module), variable, loads_pickle(value))
                     program.variables[name] = value
 
-    def _switch(self, program: Program | None) -> None:
+    def _switch(self, program: LoadedProgram | None) -> None:
         if self.current is not None:
             self.current.modules = _take(self.current.tops)
             sys.modules.update(self._hidden)

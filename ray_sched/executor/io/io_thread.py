@@ -19,7 +19,7 @@ from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
 from ray_sched.core.calls.lost_calls import DoneCalls
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.executor.code.loaded_functions import PREFIX
-from ray_sched.executor.parts import LINGER_MS, FunctionsChanged, Parts
+from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
 from ray_sched.kvs.lattices import LWW
@@ -43,7 +43,7 @@ class IoThread:
     """`run` is the thread's main function. `exit_process` ends the process if a function does not return."""
 
     def __init__(
-        self, parts: Parts, ip: str, run_thread: RunThread, exit_process: Callable[[], None]
+        self, parts: Components, ip: str, run_thread: RunThread, exit_process: Callable[[], None]
     ) -> None:
         self._parts = parts
         self._ip = ip

@@ -17,7 +17,7 @@ from typing import Any, Final, TextIO
 
 from ray_sched.core.calls.programs import first_id
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
-from ray_sched.core.executing.events import Request
+from ray_sched.core.executing.events import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.runtime import nesting
@@ -40,7 +40,7 @@ MAX_OPEN: Final = 1000
 class _Output:
     """The lines of a call."""
 
-    def __init__(self, request: Request, place: str) -> None:
+    def __init__(self, request: RunRequest, place: str) -> None:
         self.request = request
         self.source = f"{place} {request.function}"
         self.lines: deque[str] = deque(maxlen=KEPT_LINES)

@@ -104,7 +104,7 @@ class Receiver:
         self._closed = False
         self._wake = Waker()
         self._takers: dict[Socket, Callable[[bytes], None]] = {}
-        self._monitors: dict[Socket, Connections] = {}
+        self._monitors: dict[Socket, KnownSenders] = {}
         """The monitors of the ports for calls."""
         self._calls: list[Socket] = []
         self._work: list[Socket] = []
@@ -156,7 +156,7 @@ class Receiver:
                     if base in work:
                         self._calls.append(socket)
                 if base in (layout.call, layout.schedule):
-                    self._monitors[socket.get_monitor_socket(EVENTS)] = Connections()
+                    self._monitors[socket.get_monitor_socket(EVENTS)] = KnownSenders()
             self._order = {
                 socket: position for position, socket in enumerate([*self._takers, *self._monitors])
             }
@@ -379,7 +379,7 @@ class Receiver:
         self._emit(DepartArrived(is_message=True))
 
 
-class Connections:
+class KnownSenders:
     """The IP addresses that have connected to a port, from the events of its monitor.
 
     Only connections with a ZeroMQ handshake count, because some programs only check whether the port is open.

@@ -14,8 +14,8 @@ from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.calls.programs import CancelledCalls
 from ray_sched.core.executing.events import (
     DagRequest,
-    Request,
     Run,
+    RunRequest,
 )
 from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, RaySchedError
@@ -73,7 +73,7 @@ class ArgumentReader:
             keys, self._cached = [*self._cached], {}
             self._cache.prepare(keys)
 
-    def read(self, request: Request, spreads: bool) -> list[Any] | Failed:
+    def read(self, request: RunRequest, spreads: bool) -> list[Any] | Failed:
         """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
         their own."""
         try:
@@ -93,7 +93,7 @@ class ArgumentReader:
             return Failed(error)
         return arguments
 
-    def _argument(self, value: cb.Value, request: Request) -> Any:
+    def _argument(self, value: cb.Value, request: RunRequest) -> Any:
         if not value.shared:
             return from_value(value)
         content = self._content(request.origin, value.shared)

@@ -26,7 +26,7 @@ from typing import Any, Final
 from ray_sched.core.executing.events import CallRequest
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.errors import RaySchedError
-from ray_sched.executor.code.program_modules import Programs, State
+from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 from ray_sched.executor.run.calling import Failed, StoppedError
 from ray_sched.runtime import nesting
 
@@ -40,7 +40,7 @@ SHORTEST_RUN_S: Final = 0.0002
 @dataclass(eq=False)
 class AsyncCall:
     request: CallRequest
-    state: State
+    state: ProcessState
     began: float
     finish: Callable[[Any], None] | None
     """Sends the result, or a `Failed`. None when that is done."""
@@ -48,7 +48,7 @@ class AsyncCall:
     stopped_at: float = math.inf
 
 
-_state: contextvars.ContextVar[State | None] = contextvars.ContextVar("state", default=None)
+_state: contextvars.ContextVar[ProcessState | None] = contextvars.ContextVar("state", default=None)
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -69,7 +69,7 @@ class AsyncCalls:
         self,
         lock: threading.Lock,
         load: ExecutorLoad,
-        programs: Programs | None,
+        programs: LoadedPrograms | None,
         limit: int,
         on_change: Callable[[], None],
     ) -> None:
@@ -88,7 +88,7 @@ class AsyncCalls:
         self._loop: _Loop | None = None
         self._thread: threading.Thread | None = None
         self._changed = threading.Condition(lock)
-        self._stepping: State | None = None
+        self._stepping: ProcessState | None = None
         self._switching = 0
         """Threads that wait until they may give the process to another program."""
         if programs is not None:

@@ -9,7 +9,7 @@ from ray_sched.core.executing.events import (
     AnswerPin,
     Event,
     Fail,
-    Request,
+    RunRequest,
     ScheduleArrived,
     TriggerArrived,
     names_of,
@@ -35,7 +35,7 @@ class History(Ring):
                     what = "{} is scheduled, and waits for {}"
                     self.note(now, names, what, schedule.target_function, sources)
 
-    def request(self, request: Request, what: str, *facts: object, at: float | None = None) -> None:
+    def request(self, request: RunRequest, what: str, *facts: object, at: float | None = None) -> None:
         """Add an entry about a request. `what` is a format for the function's name and for `facts`."""
         self.note(time.monotonic() if at is None else at, request.names, what, request.function, *facts)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from ray_sched.core.calls.programs import CancelledCalls
-from ray_sched.core.executing.events import DagRequest, KeysExist, Request, TriggerArrived
+from ray_sched.core.executing.events import DagRequest, KeysExist, RunRequest, TriggerArrived
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -47,11 +47,11 @@ class MissingKeys:
         self._resume = resume
         self._stopping = stopping
         self._lock = threading.Lock()
-        self._requests: list[tuple[Request, frozenset[str]]] = []
+        self._requests: list[tuple[RunRequest, frozenset[str]]] = []
         """Each with its missing keys. A thread runs while there are any."""
         self._pause_s = FIRST_PAUSE_S
 
-    def check(self, request: Request, keys: Sequence[str]) -> None:
+    def check(self, request: RunRequest, keys: Sequence[str]) -> None:
         """Raise TimedOutError if a request has waited for too long, NoResourcesError if too many wait."""
         if self._is_over(request, time.monotonic()):
             raise TimedOutError(
@@ -61,10 +61,10 @@ class MissingKeys:
         if len(self._requests) >= MAX_WAITING:
             raise NoResourcesError(f"{MAX_WAITING} calls wait for keys that their arguments refer to")
 
-    def _is_over(self, request: Request, now: float) -> bool:
+    def _is_over(self, request: RunRequest, now: float) -> bool:
         return bool(self._timeout_s and request.missed_at and now - request.missed_at >= self._timeout_s)
 
-    def wait(self, request: Request, keys: Collection[str]) -> None:
+    def wait(self, request: RunRequest, keys: Collection[str]) -> None:
         """Let a request go on when these keys exist, when it is cancelled, or after the time-out."""
         with self._lock:
             self._pause_s = FIRST_PAUSE_S

@@ -21,17 +21,17 @@ from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,
     CallRequest,
+    CountDropped,
     DepartArrived,
-    Drop,
+    DropDuplicate,
     Effect,
     Event,
     Fail,
     Finished,
-    Forget,
     Leave,
-    Load,
     Loaded,
-    Report,
+    LoadFunction,
+    ReportPins,
     Run,
     Tick,
     TriggerArrived,
@@ -41,7 +41,7 @@ from ray_sched.core.executing.run_log import NOT_STARTED, RETURNED
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.io.answers import ENDED
-from ray_sched.executor.parts import FunctionsChanged, Parts
+from ray_sched.executor.parts import Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.running import RunningFunction, RunningFunctions
 from ray_sched.executor.run.short_calls import ShortCalls
@@ -70,7 +70,7 @@ STORE_S: Final = 0.1
 class RunThread:
     """`run` is the thread's main function. `on_departed` is called when a departing executor has finished."""
 
-    def __init__(self, parts: Parts, on_departed: Callable[[], None]) -> None:
+    def __init__(self, parts: Components, on_departed: Callable[[], None]) -> None:
         self.running = RunningFunctions(
             parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs
         )
@@ -272,7 +272,7 @@ class RunThread:
                         extra={**fields(function=pin.name), "cause": (answer, pin.name)},
                     )
                 self._reports.answer_pin(pin, success, error)
-            case Report():
+            case ReportPins():
                 pinned = self._queue.functions
                 for name in set(self._reports.functions) - set(pinned):
                     self._parts.functions.unpin(name)
@@ -284,9 +284,9 @@ class RunThread:
                 self._history.expired(effect)
                 logger.warning("a call expired", extra=fields(id=effect.schedule.id, reason=effect.reason))
                 self._parts.answers.expired(effect)
-            case Forget(entry):
+            case DropDuplicate(entry):
                 self._parts.journal.remove(entry)
-            case Drop():
+            case CountDropped():
                 self.counts["dropped"] += 1
 
     # --- reports ---
@@ -342,7 +342,7 @@ class RunThread:
             match work:
                 case Run():
                     self._run(work)
-                case Load():
+                case LoadFunction():
                     self._load_function(work)
                 case Leave():
                     self._leave()
@@ -424,7 +424,7 @@ class RunThread:
             while self._queue.has_pins and (load := self._queue.next_work()) is not None:
                 self._do(load)
 
-    def _load_function(self, load: Load) -> None:
+    def _load_function(self, load: LoadFunction) -> None:
         error, name = cb.NO_CLOUDBURST_ERROR, load.pin.name
         self.loading = load.pin
         try:

@@ -25,8 +25,8 @@ from ray_sched.core.executing.events import (
     CallRequest,
     DagRequest,
     KeysExist,
-    Request,
     Run,
+    RunRequest,
     Sink,
     TriggerArrived,
 )
@@ -186,11 +186,11 @@ class Runner:
         self._arguments.release()
         return tuple(ended)
 
-    def _log_run(self, request: Request, run_s: float) -> None:
+    def _log_run(self, request: RunRequest, run_s: float) -> None:
         self._reports.function_ran(request.function, run_s)
         self.log_run(request, run_s, request.error)
 
-    def log_run(self, request: Request, run_s: float, failed: tuple[str, str]) -> None:
+    def log_run(self, request: RunRequest, run_s: float, failed: tuple[str, str]) -> None:
         """Add a run that ends now to `runs`. For `failed` see `RunLog.add`."""
         dag = request.schedule.dag.name if isinstance(request, DagRequest) else ""
         function, error = request.function, failed[0]
@@ -252,7 +252,7 @@ class Runner:
                     on_error(result.error)
         return [_STARTED if self.goes_on(first, dependencies[0], result) else result]
 
-    def goes_on(self, request: Request, dependencies: Dependencies, result: Any) -> bool:
+    def goes_on(self, request: RunRequest, dependencies: Dependencies, result: Any) -> bool:
         """Return whether the result is a coroutine, which runs in the event loop from now on."""
         if type(result) is not CoroutineType or not isinstance(request, CallRequest):
             return False
@@ -261,7 +261,7 @@ class Runner:
         )
         return True
 
-    def _call_several(self, request: Request, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _call_several(self, request: RunRequest, function: Callable[..., Any], *arguments: Any) -> Any:
         results, errors, run_s = call_several(function, *arguments)
         request.shown = f"{len(results)} items of a map"
         self._load.ended.append((request.function, len(results) - len(errors), len(errors)))
@@ -273,7 +273,7 @@ class Runner:
             return result
         return list(result) if type(result) is GeneratorType else self._async_calls.wait_for(_awaited(result))
 
-    def continued(self, request: Request, unfinished: Any) -> Any:
+    def continued(self, request: RunRequest, unfinished: Any) -> Any:
         """Return the result of a generator or an async function, a `Failed`, or a coroutine for the loop."""
         try:
             if isinstance(request, CallRequest) and type(unfinished) is not GeneratorType:
@@ -298,14 +298,14 @@ class Runner:
                     on_error(error)
                 return Failed(error)
 
-    def finish(self, request: Request, dependencies: Dependencies, began: float, result: Any) -> None:
+    def finish(self, request: RunRequest, dependencies: Dependencies, began: float, result: Any) -> None:
         """Send the result, or the `Failed`, of a function that did not end within `run`."""
         run_s = time.monotonic() - began
         request.is_long |= run_s >= LONG_CALL_S
         self._finish(request, result, dependencies)
         self._log_run(request, run_s)
 
-    def _wait_for_keys(self, request: Request, keys: Sequence[str], dependencies: Dependencies) -> None:
+    def _wait_for_keys(self, request: RunRequest, keys: Sequence[str], dependencies: Dependencies) -> None:
         """Let a request run again when these keys exist."""
         if not keys:
             self._arrive(KeysExist(request))
@@ -321,7 +321,7 @@ class Runner:
 
     # --- results ---
 
-    def _finish(self, request: Request, result: Any, dependencies: Dependencies) -> bool:
+    def _finish(self, request: RunRequest, result: Any, dependencies: Dependencies) -> bool:
         """Send a result or an error. Returns whether the request is done."""
         try:
             if isinstance(result, Failed):
@@ -349,7 +349,7 @@ class Runner:
             self._fail(request, self._error_value(request, error))
         return True
 
-    def _error_value(self, request: Request, error: BaseException) -> bytes:
+    def _error_value(self, request: RunRequest, error: BaseException) -> bytes:
         """Log an exception, and return it serialized."""
         name, place = type(error).__name__, place_of(error)
         self._history.request(request, "{} failed: {}", f"{name}, at {place}" if place else name)
@@ -373,7 +373,7 @@ class Runner:
             )
 
     def _answer(
-        self, request: Request, value: bytes, result: Any, dependencies: Dependencies, *, as_json: bool
+        self, request: RunRequest, value: bytes, result: Any, dependencies: Dependencies, *, as_json: bool
     ) -> None:
         if request.is_long and not (isinstance(request, CallRequest) and request.is_streamed):
             self._keep(request, value, result)
@@ -390,13 +390,13 @@ class Runner:
                 as_set = set_lattice(result, is_original)
         self._answers.result(to, value, dependencies, request.entry, request.is_temporary, as_set)
 
-    def _keep(self, request: Request, value: bytes, result: Any) -> None:
+    def _keep(self, request: RunRequest, value: bytes, result: Any) -> None:
         """Keep a result whose serialized form is sent to the caller. Other programs may read it, which have
         neither the caller's modules nor its shared memory."""
         if max(request.shared_bytes, len(value)) <= MAX_KEPT_BYTES:
             self._answers.keep(request.answer_to, self._serialized(result, request))
 
-    def _fail(self, request: Request, error: bytes) -> None:
+    def _fail(self, request: RunRequest, error: bytes) -> None:
         self.errors += 1
         if request.is_long:
             self._answers.keep(request.answer_to, error)
@@ -408,7 +408,7 @@ class Runner:
         with self._unlocked:
             return to_json_value(unwrapped(result)).SerializeToString()
 
-    def _serialized(self, result: Any, request: Request, to: Destination | None = None) -> bytes:
+    def _serialized(self, result: Any, request: RunRequest, to: Destination | None = None) -> bytes:
         """Serialize a function's result. A large one goes to the shared memory of its caller's machine."""
         caller = to.reply_to if to is not None and not to.is_stored else ""
         by_name = is_private(request.function) and to is not None and not to.is_stored
@@ -509,7 +509,7 @@ async def _awaited(unfinished: Any) -> Any:
     return await unfinished if type(unfinished) is CoroutineType else [item async for item in unfinished]
 
 
-def _with_items(request: Request, value: bytes) -> bytes:
+def _with_items(request: RunRequest, value: bytes) -> bytes:
     """Add to a serialized result how many items were sent before it."""
     if isinstance(request, CallRequest) and request.is_streamed:
         return value + cb.Value(items=request.items).SerializeToString()
@@ -535,6 +535,6 @@ def _is_without_keys(result: Any) -> bool:
     return isinstance(result, Failed) and isinstance(result.error, KeysMissingError)
 
 
-def _is_first(request: Request) -> bool:
+def _is_first(request: RunRequest) -> bool:
     """Return whether no other function of its DAG has run before."""
     return isinstance(request, CallRequest) or (not request.given and request.schedule.triggers == [BEGIN])

@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from ray_sched.core.executing.events import Request, Run
+from ray_sched.core.executing.events import Run, RunRequest
 from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.executor.code.program_modules import Programs, State
+from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 
 
 @dataclass(eq=False, slots=True)
@@ -24,7 +24,7 @@ class RunningFunction:
     """A function and the requests that it runs for."""
 
     function: str
-    requests: tuple[Request, ...]
+    requests: tuple[RunRequest, ...]
     depth: int
     began: float
     """Seconds of the monotonic clock, as `ends_at`."""
@@ -54,7 +54,7 @@ class RunningFunctions:
         report: Callable[[], None],
         wake: Callable[[], None],
         work_while: Callable[[Callable[[], bool]], None],
-        programs: Programs | None = None,
+        programs: LoadedPrograms | None = None,
     ) -> None:
         self.all: list[RunningFunction] = []
         """Those that wait are included."""
@@ -123,7 +123,7 @@ class RunningFunctions:
                     self._wake()  # the thread that took over
                     self._take_back(function, before)
 
-    def _take_back(self, function: RunningFunction, before: State | None) -> None:
+    def _take_back(self, function: RunningFunction, before: ProcessState | None) -> None:
         """Give the process back to the program of a function that has waited, with its variables. Functions
         with others end before."""
         programs = self._programs

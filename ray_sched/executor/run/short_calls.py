@@ -13,11 +13,11 @@ from operator import attrgetter
 from typing import Any, Final
 
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.executing.events import CallRequest, DagRequest, Request
+from ray_sched.core.executing.events import CallRequest, DagRequest, RunRequest
 from ray_sched.core.executing.load import REPORT_S
 from ray_sched.core.placement.references import may_refer
 from ray_sched.executor.io.answers import LONG_CALL_S
-from ray_sched.executor.parts import Parts
+from ray_sched.executor.parts import Components
 from ray_sched.executor.run.argument_reader import references_in
 from ray_sched.executor.run.calling import (
     UNFINISHED,
@@ -44,7 +44,7 @@ ALIKE: Final = attrgetter(
 class ShortCalls:
     """Only the thread that holds the executor's lock may use it."""
 
-    def __init__(self, parts: Parts, running: RunningFunctions, counts: dict[str, int]) -> None:
+    def __init__(self, parts: Components, running: RunningFunctions, counts: dict[str, int]) -> None:
         self._parts = parts
         self._running = running
         self._counts = counts
@@ -92,7 +92,7 @@ class ShortCalls:
     def _is_short(self, name: str, code: int) -> bool:
         return self._parts.functions.is_usual(name, code) and self._parts.load.usual_s(name) < SHORT_S
 
-    def _take(self, request: Request, values: list[cb.Value]) -> bool:
+    def _take(self, request: RunRequest, values: list[cb.Value]) -> bool:
         """Take the first request off the queue, unless its arguments or its result need the runner."""
         parts, to = self._parts, request.answer_to
         if not to.reply_to or to.key != to.call_id:
@@ -219,7 +219,7 @@ class ShortCalls:
         self._counts["dag_runs"] += 1 + len(before)
         parts.load.ran(name, run_s, now)
 
-    def _finish(self, request: Request, began: float, took_s: float, result: Any) -> None:
+    def _finish(self, request: RunRequest, began: float, took_s: float, result: Any) -> None:
         """Let the runner send an error or an unusual result. `took_s` is the time of the whole call."""
         parts = self._parts
         if not parts.runner.goes_on(request, NO_DEPENDENCIES, result):
@@ -228,7 +228,7 @@ class ShortCalls:
         if took_s >= SHORT_S:
             parts.answers.send_held()
 
-    def _note_chain(self, last: Request, runs: list[tuple[str, float, float, str]]) -> None:
+    def _note_chain(self, last: RunRequest, runs: list[tuple[str, float, float, str]]) -> None:
         assert isinstance(last, DagRequest)
         parts, to_unix_s, dag = self._parts, time.time() - time.monotonic(), last.schedule.dag.name
         following = [*(name for name, *_ in runs[1:]), last.function]

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.core.executing.events import Request
+from ray_sched.core.executing.events import RunRequest
 from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor.io.answers import LONG_CALL_S
-from ray_sched.executor.parts import Parts
+from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.calling import StoppedError
 from ray_sched.executor.run.generators import UNREAD
@@ -34,7 +34,7 @@ SEND_S: Final = 0.1
 class TimeLimits:
     """Only the I/O thread may use it. `exit_process` ends the process."""
 
-    def __init__(self, parts: Parts, run_thread: RunThread, exit_process: Callable[[], None]) -> None:
+    def __init__(self, parts: Components, run_thread: RunThread, exit_process: Callable[[], None]) -> None:
         self._parts = parts
         self._run_thread = run_thread
         self._exit_process = exit_process
@@ -74,7 +74,7 @@ class TimeLimits:
     def _stop(
         self,
         function: RunningFunction,
-        requests: tuple[Request, ...],
+        requests: tuple[RunRequest, ...],
         reason: str,
         cause: cb.RemoteError.Cause,
     ) -> None:

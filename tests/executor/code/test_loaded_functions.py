@@ -17,7 +17,7 @@ from ray_sched.core.executing.events import CallRequest, Run
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
-from ray_sched.executor.code.program_modules import Programs
+from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
@@ -85,12 +85,12 @@ def test_missing_and_broken_functions_raise_errors(bench: Bench) -> None:
 
 
 @pytest.fixture
-def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Programs]:
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LoadedPrograms]:
     """Programs in this process, which is no executor afterwards."""
     monkeypatch.setattr(sys, "meta_path", sys.meta_path.copy())
     monkeypatch.setattr(sources, "given", None)
     monkeypatch.setattr(unpickling, "program_modules", None)
-    programs = Programs(tmp_path / "programs", lambda name: b"")
+    programs = LoadedPrograms(tmp_path / "programs", lambda name: b"")
     yield programs
     programs.enter(None, {})
 
@@ -108,7 +108,7 @@ def register_scaled(bench: Bench, **scales: int) -> None:
 
 
 def test_each_function_has_the_variables_with_which_it_was_registered(
-    bench: Bench, programs: Programs
+    bench: Bench, programs: LoadedPrograms
 ) -> None:
     register_scaled(bench, one=1, ten=10)
     functions = Functions(bench.kvs.get, None, programs)
@@ -120,7 +120,7 @@ def test_each_function_has_the_variables_with_which_it_was_registered(
     assert functions.get("hundred")() == 100
 
 
-def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, programs: Programs) -> None:
+def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, programs: LoadedPrograms) -> None:
     register_scaled(bench, one=1, ten=10)
     functions, lock, results = Functions(bench.kvs.get, None, programs), threading.Lock(), list[int]()
     has_run = threading.Event()
