@@ -96,7 +96,7 @@ def test_replies_may_come_in_any_order(server: zmq.Socket[bytes], connection: Co
 def test_replies_that_have_arrived_count_even_if_this_process_reads_them_late(
     server: zmq.Socket[bytes], connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ray_sched.client.port_sockets.BATCH", 1)
+    monkeypatch.setattr("ray_sched.client.transport.link.BATCH", 1)
     replies: queue.Queue[object] = queue.Queue()
 
     def on_reply(reply: object) -> None:
