@@ -1,21 +1,17 @@
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from ray_sched.client.client import Client
 from tests.system.conftest import CONFIG
 from tests.system.web_page import fake_group
 from tests.system.web_page.functions import DAG, DAG_FUNCTIONS, DAG_LINKS, FUNCTIONS
 from tests.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
-
-sync_api = pytest.importorskip("playwright.sync_api")
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
@@ -40,9 +36,10 @@ def address(client: Client) -> str:
 def browser() -> Iterator[Browser]:
     found = next(filter(None, map(shutil.which, BROWSERS)), None)
     if found is None:
-        pytest.skip("there is no browser: apt-get install chromium")
-    sync_api.expect.set_options(timeout=1000 * WAIT_S)
-    with sync_api.sync_playwright() as playwright:
+        end = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        end("there is no browser: apt-get install chromium")
+    expect.set_options(timeout=1000 * WAIT_S)
+    with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=found)
         yield browser
         browser.close()
