@@ -6,7 +6,9 @@ import importlib
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Final
+from typing import Final, TypeVar
+
+T = TypeVar("T")
 
 MOVED: Final = {
     "ray_sched.client.closures": "ray_sched.client.uploads.closures",
@@ -31,3 +33,12 @@ class FormerNames:
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+
+def pickled_by_former_name(defined: T) -> T:
+    """Decorator for a function or class that executors send: clients of 0.2 know only its former module."""
+    (former,) = [name for name, present in MOVED.items() if present == defined.__module__]
+    # cloudpickle sends the code instead of the name if the module is not in `sys.modules`.
+    sys.modules[former] = sys.modules[defined.__module__]
+    defined.__module__ = former
+    return defined

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
+from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
 
 T = TypeVar("T")
@@ -103,6 +104,7 @@ def current() -> Caller | None:
     return latest[0] if latest else None
 
 
+@pickled_by_former_name
 def library() -> Any:
     """Return the library of the executor that runs this function.
 

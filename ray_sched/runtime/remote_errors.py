@@ -23,6 +23,7 @@ from ray_sched.errors import (
     TimeLimitError,
     failed,
 )
+from ray_sched.moved import pickled_by_former_name
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.values import MAX_ERROR_BYTES, PROTOCOL, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -32,6 +33,7 @@ MAX_TRACEBACK: Final = 20_000
 """Characters. Of a longer traceback, the end is sent."""
 
 
+@pickled_by_former_name
 class RemoteTraceback(Exception):
     """The cause of a function's error: its traceback on the executor."""
 
@@ -119,6 +121,7 @@ def _raised(pickled: bytes) -> BaseException | None:
         return None
 
 
+@pickled_by_former_name
 def _with_type(kind: type[Exception], args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
     both = _both(kind)
     try:
@@ -129,9 +132,6 @@ def _with_type(kind: type[Exception], args: tuple[Any, ...], state: dict[str, An
         error.args = args
     error.__setstate__(state)
     return error
-
-
-_with_type.__module__ = "ray_sched.client.remote_errors"  # clients of 0.2 know it by this name
 
 
 def _both(kind: type[Exception]) -> type[Exception]:
