@@ -70,7 +70,12 @@ def connect(
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
     host = host or os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
-    client = _connected(find_ports(host), local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    found = find_ports(host)
+    client = _connected(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
+    if found != host and _split(found)[1] and (direct := find_ports(host)) != found:
+        client.close()
+        client = _connected(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     client.calls.shows_prints = prints
     return client
 

@@ -7,8 +7,8 @@ import socket
 import pytest
 import zmq
 
-from ray_sched.client.transport.port_probe import find_ports
-from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, Layout
+from ray_sched.client.transport.port_probe import find_ports, listening
+from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, Layout, endpoint
 from ray_sched.wire.sockets import bind
 
 HOST = "127.0.4.61"
@@ -31,3 +31,22 @@ def test_another_program_on_port_5000_is_not_taken_for_a_scheduler() -> None:
 
 def test_where_nobody_listens_the_classic_ports_are_tried() -> None:
     assert find_ports(HOST) == HOST
+
+
+@pytest.mark.parametrize("layout", [CLASSIC, HIGH], ids=lambda layout: layout.name)
+def test_the_relay_is_taken_only_if_the_scheduler_cannot_be_reached(layout: Layout) -> None:
+    address = layout.address(HOST)
+    with zmq.Context() as context, bind(context, zmq.ROUTER, address, RELAY, "nobody"):
+        assert find_ports(HOST) == "{}:{}".format(*endpoint(address, RELAY))
+        assert not listening(HOST)
+        with bind(context, zmq.ROUTER, address, CONNECT, "nobody"):
+            assert find_ports(HOST) == address
+
+
+def test_the_relay_is_taken_if_port_5000_stays_silent() -> None:
+    with (
+        zmq.Context() as context,
+        socket.create_server((HOST, CONNECT)),
+        bind(context, zmq.ROUTER, HOST, RELAY, "nobody"),
+    ):
+        assert find_ports(HOST) == f"{HOST}:5009"
