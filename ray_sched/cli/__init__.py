@@ -1,1 +1,4 @@
-"""The command line, `ray-sched`."""
+"""The command line, `ray-sched`.
+
+Commands parse options, ask a group, and print. Starting and stopping processes belongs to `cluster.launch`.
+"""

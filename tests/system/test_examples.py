@@ -118,8 +118,14 @@ def run_command(name: str, *arguments: str) -> None:
 
 def test_the_files_of_the_architecture_page_exist() -> None:
     named = re.findall(r"`([\w/]+\.py)`", (ROOT / "docs/architecture.md").read_text())
-    assert len(named) >= 30
+    assert named
     assert [name for name in named if not (ROOT / "ray_sched" / name).exists()] == []
+
+
+def test_the_architecture_page_names_every_folder() -> None:
+    rows = (ROOT / "docs/architecture.md").read_text().partition("## Folders")[2]
+    folders = {init.parent.name for init in ROOT.glob("ray_sched/*/__init__.py")}
+    assert set(re.findall(r"`(\w+)`", rows)) == folders
 
 
 def test_the_pages_name_only_settings_that_exist() -> None:

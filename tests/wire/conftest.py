@@ -1,7 +1,8 @@
 """The schedulers under test: groups of ours in this process, or with `--target` one that is running already.
 
 Having executors, a management node or an Anna are properties of a whole scheduler, so the tests need several
-kinds of schedulers. A target is of one kind, and the tests of the other kinds are skipped (see docs/wire.md).
+kinds of schedulers. A target is of one kind, and the tests of the other kinds are skipped (see
+CONTRIBUTING.md).
 """
 
 from __future__ import annotations

@@ -1,1 +1,5 @@
-"""Which functions and DAGs exist, and how other actors and schedulers learn of them."""
+"""Decisions about the catalog of functions and DAGs.
+
+`registry` says which exist and when they expire, and `dag_plans` when a DAG is valid. `updates` sends changes
+to the other actors, and `peers` to other schedulers.
+"""
