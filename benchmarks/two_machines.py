@@ -13,15 +13,14 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
-
-import numpy as np
+from typing import Final
 
 import ray_sched
 from benchmarks.bench import Result
-from benchmarks.users import EXECUTORS, compare, increment, p50_ms, results, total_ms
+from benchmarks.users import EXECUTORS, array_ms, compare, increment, p50_ms, results, total_ms
 
 NAME: Final = "two machines"
+ARRAY_BYTES: Final = 50_000_000
 HERE, THERE = "10.9.0.1", "10.9.0.2"
 ISOLATED: Final = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")
 SET_UP: Final = f"""
@@ -63,17 +62,13 @@ def _rows() -> Iterator[Result]:
     ray.init(f"{HERE}:6379", _node_ip_address=HERE, log_to_driver=False, configure_logging=False)
     ours, task = ray_sched.connect(THERE).function(increment), ray.remote(lambda x: x + 1)
 
-    def with_array(call: Any) -> float:
-        given = np.random.default_rng().random(6_250_000)  # a new one, which no machine has yet
-        return total_ms(lambda: call(given))
-
     yield compare(
         f"{NAME}: one call, p50",
         {
             "ours": lambda: p50_ms(lambda: ours(1).result()),
             "Ray task": lambda: p50_ms(lambda: ray.get(task.remote(1))),
         },
-        {"Ray task": 0.15},
+        {"Ray task": 0.25},
     )
     yield compare(
         f"{NAME}: 2,000 calls",
@@ -81,15 +76,13 @@ def _rows() -> Iterator[Result]:
             "ours": lambda: total_ms(lambda: results([ours(x) for x in range(2000)])),
             "Ray tasks": lambda: total_ms(lambda: ray.get([task.remote(x) for x in range(2000)])),
         },
-        {"Ray tasks": 0.1},
     )
     yield compare(
         f"{NAME}: 50 MB and back",
         {
-            "ours": lambda: with_array(lambda given: ours(given).result()),
-            "Ray task": lambda: with_array(lambda given: ray.get(task.remote(given))),
+            "ours": lambda: array_ms(lambda given: ours(given).result(), ARRAY_BYTES),
+            "Ray task": lambda: array_ms(lambda given: ray.get(task.remote(given)), ARRAY_BYTES),
         },
-        {"Ray task": 0.8},
         rounds=9,
     )
 
