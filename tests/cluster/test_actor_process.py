@@ -66,4 +66,6 @@ take_own_share()
 assert (os.getsid(0) == os.getpid()) != is_nice
 assert os.getpgid(0) == os.getpid(), "Ray ends this group with the actor"
 """
-    assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0
+    # The shell stands for Ray's node. The process group of pytest may lie outside of its container.
+    command = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", code]
+    assert subprocess.run(command, timeout=120, check=False, start_new_session=True).returncode == 0
