@@ -42,6 +42,7 @@ class Foreground:
             start_new_session=True,
         )
         self.lines: list[str] = []
+        self._has_ended = False
         self._changed = threading.Condition()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -53,10 +54,15 @@ class Foreground:
                 with self._changed:
                     self.lines.append(line)
                     self._changed.notify_all()
+        with self._changed:
+            self._has_ended = True
+            self._changed.notify_all()
 
     def wait_for(self, text: str) -> None:
+        """Wait until the command prints this text. Fails at once if it ends without."""
         with self._changed:
-            assert self._changed.wait_for(lambda: text in "".join(self.lines), PATIENCE_S), self.lines
+            self._changed.wait_for(lambda: self._has_ended or text in "".join(self.lines), PATIENCE_S)
+            assert text in "".join(self.lines), self.lines
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process group, as a terminal does."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import os
+import queue
 import signal
 import sys
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -188,19 +189,22 @@ def status(host: str | None, address: str | None, as_json: bool, watch: bool) ->
     """
     from ray_sched.cli import group_status
 
-    # A KeyboardInterrupt that is raised while Ray's own code runs can get lost.
-    stopped = threading.Event()
+    # A KeyboardInterrupt that is raised while Ray's own code runs can get lost. `Event.set` would wait
+    # for ever if the signal came while `Event.wait` has the lock.
+    signals: queue.SimpleQueue[int] = queue.SimpleQueue()
     if watch:
-        signal.signal(signal.SIGINT, lambda *_: stopped.set())
+        signal.signal(signal.SIGINT, lambda number, _: signals.put(number))
     with group_status.attached(_load(host=host, address=address)) as group:
-        while not stopped.is_set():
+        while signals.empty():
             state = group_status.of_group(group)
             if watch:
                 click.clear()
             click.echo(json.dumps(state, default=str) if as_json else group_status.as_tables(state))
             if not watch:
                 return
-            stopped.wait(_WATCH_S)
+            with contextlib.suppress(queue.Empty):
+                signals.get(timeout=_WATCH_S)
+                break
     raise KeyboardInterrupt
 
 
