@@ -1,8 +1,8 @@
 """Copies files of shared memory (see `shared_files`) between a program and executors on other machines.
 
-The program listens, and executors connect to it with plain TCP: the kernel sends a file without copies, and
-the Ingress never sees it. Calls name the `origin`, "IP PORT TOKEN". Nothing is encrypted, so groups with keys
-send large values in their messages instead.
+The program listens, and executors connect to it over TCP, without ZeroMQ: the kernel sends a file without
+copies, and the Ingress never sees it. Calls name the `origin`, "IP PORT TOKEN". Nothing is encrypted, so
+groups with keys send large values in their messages instead.
 
 Requests and replies are lines. A content is a line with its size, and then its bytes.
 
@@ -48,7 +48,7 @@ class Hashes(NamedTuple):
     sample: str
     """The hash of a sample of a file."""
     gone: list[str]
-    """The same for earlier files whose arrays the program no longer has."""
+    """Hashes of the samples of earlier files whose arrays the program no longer has."""
     whole: Callable[[], str]
     """Waits for the hash of the whole file."""
 
@@ -63,7 +63,7 @@ class FileServer:
         self._token = secrets.token_hex(16)
         self._room = threading.Semaphore(MAX_CONNECTIONS)
         self._sources: dict[str, weakref.ref[Any] | None] = {}
-        """Of the latest files that executors have asked for, by the hash of a sample."""
+        """The source objects of the latest files that executors have requested, by the hash of a sample."""
         self.origin = f"{ip} {self._listener.getsockname()[1]} {self._token}"
         threading.Thread(target=self._accept, name="files", daemon=True).start()
 
@@ -118,7 +118,7 @@ class FileServer:
 
 @contextlib.contextmanager
 def hashes_of(origin: str, name: str) -> Iterator[Hashes]:
-    """Yield those of a program's file. Raises OSError, as `get` and `put` do."""
+    """Fetch the hashes of a program's file. Raises OSError, as `get` and `put` do."""
     with _request(origin, "hash", name) as connection:
         sample, *gone = _line(connection).split()
         yield Hashes(sample, gone, partial(_line, connection))

@@ -55,7 +55,7 @@ SPARE_S: Final = 30.0
 MAX_MAPPED: Final = 200
 """Files that a process reads at once without a copy, because each counts as an open file."""
 MAX_WRITABLE: Final = 16
-"""The same for files whose mapping is kept for writing."""
+"""Files whose mapping a process keeps for writing."""
 WRITABLE_BYTES: Final = 1 << 22
 """Smaller files are not mapped for writing."""
 AHEAD_BYTES: Final = 1 << 24

@@ -41,7 +41,7 @@ def as_text(report: dict[str, Any]) -> str:
     lines += [f"now: {line}" for line in report["now"]]
     if report["events"]:
         last = report["events"][-1]
-        lines.append(f"last heard: {last['what']} ({last['actor']})")
+        lines.append(f"last event: {last['what']} ({last['actor']})")
     elif not report["now"]:
         lines.append(f"Nothing is remembered of {report['asked']!r}. The actors remember back to:")
         lines += [

@@ -76,7 +76,7 @@ class StoredValues(Session):
         self._kvs.put_bytes(key, _pickled(value, f"the value for key {key!r}"))
 
     def delete(self, key: str) -> None:
-        """Delete a value, counter, set or dictionary. An original Anna deletes plain values only.
+        """Delete a value, counter, set or dictionary. An original Anna deletes only values from `put`.
 
         Raises:
             KvsError: The store refused the request.

@@ -1,4 +1,4 @@
-"""What an actor remembers of a call, a DAG or an executor, for `ray-sched why`."""
+"""An actor's trace of a call, a DAG or an executor, for `ray-sched why`."""
 
 from __future__ import annotations
 

@@ -77,11 +77,11 @@ def start_actor(cls: str, name: str, options: Mapping[str, Any], args: tuple[Any
 def _remote(cls: str, local_name: str) -> Any:
     """`local_name`: the actor's name in Ray's local mode."""
     module, _, attribute = cls.partition(":")
-    plain = getattr(importlib.import_module(module), attribute)
-    groups = getattr(plain, "CONCURRENCY_GROUPS", {})
+    actor_class = getattr(importlib.import_module(module), attribute)
+    groups = getattr(actor_class, "CONCURRENCY_GROUPS", {})
     if local_name:
-        plain = local_mode.adapted(plain, local_name, groups)
-    return ray.remote(concurrency_groups=groups)(plain) if groups else ray.remote(plain)
+        actor_class = local_mode.adapted(actor_class, local_name, groups)
+    return ray.remote(concurrency_groups=groups)(actor_class) if groups else ray.remote(actor_class)
 
 
 class Demand(NamedTuple):
@@ -99,14 +99,14 @@ class Demand(NamedTuple):
 class _Watched:
     handle: Any
     is_placed: bool
-    """This group has started it, and Ray has chosen its node."""
+    """Whether this group has started the executor, on a node that Ray has chosen."""
     kind: str
     since: float
-    """When it, or its next process, began to start."""
+    """When the executor, or its next process, began to start."""
     info: ExecutorInfo | None = None
-    """Its last answer; None while it has no process."""
+    """The executor's last answer; None while it has no process."""
     address: Address | None = None
-    """The same as in the last answer of any of its processes."""
+    """The address in the last answer of any of the executor's processes."""
     is_leaving: bool = False
     pause_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""

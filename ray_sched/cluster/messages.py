@@ -83,9 +83,9 @@ class SupplyOfKind(NamedTuple):
     there: int = 0
     starting: int = 0
     why: str = ""
-    """Why they are wanted, and what delays them."""
+    """Why the executors are wanted, and what delays them."""
     to_add: str = ""
-    """What the user has to add for further ones; empty if they start by themselves."""
+    """What the user has to add to get more executors; empty if they start by themselves."""
 
 
 Supply = dict[str, SupplyOfKind]

@@ -49,7 +49,7 @@ OWN_CLUSTER: Final = {
     "SPT_NOENV": "1",
     # The default of later versions; older ones warn that it will change.
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
-    # It ends innocent executors, and even the store. See `executor.process.memory_guard`.
+    # Ray's monitor may end the wrong executor, or the store. See `executor.process.memory_guard`.
     "RAY_memory_monitor_refresh_ms": "0",
     # Processes that a function has started end with its executor.
     "RAY_process_group_cleanup_enabled": "1",

@@ -60,16 +60,16 @@ def remove_by_name(name: str) -> None:
 
 class Reservations:
     def __init__(self, config: Config, pins: Callable[[], Iterable[Pin]]) -> None:
-        """`pins` returns those that there are now."""
+        """`pins` returns the current pins."""
         self._pins = pins
         self._group = config.group_name
         self._period_s = config.constants.reservation_check_s
         self._nodes: dict[Address, str] = {}
         """The Ray node of each executor that is an actor."""
         self._made: set[str] = set()
-        """The placement groups that Ray has, as far as the last comparison says."""
+        """The placement groups that Ray had at the last comparison."""
         self._requested: set[str] = set()
-        """Those that Ray may still be making."""
+        """The placement groups that Ray may still be creating."""
         self._knows_dags = False
         self._checks = self._differences = 0
         self._changed = threading.Event()
@@ -130,7 +130,7 @@ class Reservations:
         requested = {name for name in self._requested & wanted.keys() if name in there}
         lost = (self._made - right | self._requested - there.keys()) & wanted.keys()
         for name, node in wanted.items():
-            # One that waits for its node, which is gone, cannot be told from one that Ray is making.
+            # A placement group that waits for a dead node looks like one that Ray is creating.
             if name in right or node not in addresses or (name in there and there[name]["state"] in MAKING):
                 continue
             remove_by_name(name)

@@ -53,7 +53,7 @@ class CatalogStore:
         self._counts: dict[str, Count | None] = {}
         """How often each DAG had changed when it was looked at last."""
         self._functions_count: Count | None = None
-        """The same for the index of functions."""
+        """How often the index of functions had changed when it was read last."""
         self._erase_lock = threading.Lock()
         self._unerased: dict[str, None] = {}
         """Deleted DAGs that the store may still have."""
@@ -107,7 +107,7 @@ class CatalogStore:
             self._kvs.put_bytes(KINDS, shared_pb2.StringSet(keys=entries).SerializeToString())
 
     def _next_version(self, key: str) -> int:
-        """Like legacy writers, start with 1. A higher version replaces the stored one."""
+        """Like original programs, start with 1. A higher version replaces the stored one."""
         stored = self._kvs.get(key)
         version = stored.vector_clock.get("base", 0) + 1 if isinstance(stored, SingleCausal) else 1
         if version > MAX_VERSION:

@@ -1,7 +1,7 @@
 """A file with the functions that executors were sent and may have.
 
-Without it, a restarted Policy could not tell its own pins from those that another scheduler made on the same
-executors, and would never unpin those that no DAG needs any more.
+Without it, a restarted Policy could not distinguish its own pins from those that another scheduler made on
+the same executors, and would never unpin those that no DAG needs any more.
 """
 
 from __future__ import annotations

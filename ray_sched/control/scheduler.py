@@ -248,13 +248,13 @@ class SchedulerActor:
 
     @ray.method(concurrency_group="lists")
     def settle_calls(
-        self, doubtful: Sequence[SuspectCall], known: Collection[Address]
+        self, suspects: Sequence[SuspectCall], known: Collection[Address]
     ) -> Sequence[SuspectCall]:
         """Write an error as the result of each call that is lost, and return the calls that are still open.
 
         `known` are the executors that the Ingress knows. Raises KvsError, TimedOutError.
         """
-        return settle(self._config, self._kvs, doubtful, known)
+        return settle(self._config, self._kvs, suspects, known)
 
     @ray.method(concurrency_group="events")
     def dag_functions(self) -> dict[str, Sequence[str]]:

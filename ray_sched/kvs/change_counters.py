@@ -1,4 +1,4 @@
-"""Tells processes on the store's machine which keys have changed, without a request.
+"""Shows processes on the store's machine which keys have changed, without a request.
 
 The embedded store counts the changes of its keys in shared memory. Many keys share a counter, so a key whose
 counter is the same as before has not changed.
@@ -19,7 +19,7 @@ COUNTERS: Final = 1 << 14
 BYTES: Final = 8 * (COUNTERS + 1)
 
 Count = tuple[int, int]
-"""Which store counts, and how often."""
+"""The store's id, and its count of changes."""
 
 
 class ChangeCounters:

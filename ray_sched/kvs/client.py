@@ -101,7 +101,7 @@ class KvsClient:
         self._relayed: deque[tuple[bytes, bytes]] = deque()
         """Answers that came through the relay, after their origins."""
         self._sockets: dict[zmq.Socket[bytes], bytes] = {}
-        """Those that receive answers, with the origins."""
+        """The sockets that receive answers, each with the origin of its answers."""
         try:
             if relay is not None:
                 addresses = relay.receive_from_store(self._on_relayed)
@@ -131,7 +131,7 @@ class KvsClient:
         self._tasks = Tasks(self._start)
         self._submitted: deque[Task] = deque()
         self._on_done: dict[Operation, OnDone] = {}
-        """What to call when an operation in flight is done."""
+        """The callbacks of the operations in flight."""
         self._servers = Channels(self._context, MAX_SERVER_SOCKETS, keys=keys)
         self._warnings = RateLimitedWarnings(logger)
         self._lock = threading.Lock()
@@ -163,12 +163,12 @@ class KvsClient:
         return self._wait(self.get_many_future(keys, known))
 
     def deleted(self, keys: Iterable[str]) -> list[str]:
-        """Return those of the keys that hold an empty last-writer-wins value: they were deleted. Keys that
+        """Return the keys that hold an empty last-writer-wins value: they were deleted. Keys that
         never existed are left out."""
         return self._wait(self._submit(self._read_deleted(Operation.get(keys))))
 
     def existing(self, keys: Iterable[str]) -> list[str]:
-        """Return those of the keys that exist. Large values are not transferred."""
+        """Return the keys that exist. Large values are not transferred."""
         return self._wait(self._submit(self._find(Operation.get(keys))))
 
     def put(self, key: str, lattice: Lattice) -> None:

@@ -96,7 +96,7 @@ class Operation:
     requests: int = 0
     """How many requests this try has sent."""
     request_ids: list[str] = field(default_factory=list)
-    """Those of all tries: an answer counts also if it comes late."""
+    """The request ids of all tries, because a late answer counts, too."""
     refusal: str = ""
 
     @classmethod
@@ -357,7 +357,7 @@ class Exchange:
                     operation.errors.append(BadMessageError(f"the value of the key {key!r}: {bad}"))
         elif error == anna.LATTICE:
             held = f"the key {key!r} does not take a {type_name(sent.lattice_type)} lattice, because it holds"
-            advice = "an original Anna deletes plain values only" if sent.remove else "delete it first"
+            advice = "an original Anna deletes only values from `put`" if sent.remove else "delete it first"
             operation.errors.append(
                 LatticeMismatchError(f"{held} another type: {advice}, or use another key")
             )

@@ -102,7 +102,7 @@ class SetLattice(Lattice):
 
 
 class OrderedSetLattice(SetLattice):
-    """The same on the wire, where the values of both are sorted. But Anna does not mix the two types."""
+    """A sorted set. On the wire it looks like a `SetLattice`, but Anna does not mix the two types."""
 
     type: ClassVar[anna.LatticeType] = anna.ORDERED_SET
 

@@ -1,6 +1,6 @@
 """The embedded store on the network. It speaks Anna's protocol, as routing tier and storage server in one.
 
-Whoever may connect may read and write all keys, because Anna's protocol has no users. Without
+Every client that may connect may read and write all keys, because Anna's protocol has no users. Without
 `security.curve` that is everybody who reaches the port, else clients and executors with a key.
 
 `ray_sched.kvs.exchange` explains the protocol. One thread serves all requests: it applies those that have
@@ -47,8 +47,8 @@ MAX_ANSWER_BYTES: Final = 1 << 28
 clients ask again."""
 BATCH: Final = 32
 BATCH_BYTES: Final = 1 << 20
-"""A batch of requests is not larger unless a single one is, so that nobody waits long. The same holds for the
-answers to clients that read parts."""
+"""A batch of requests is not larger unless a single one is, so that no client waits long. The same holds for
+the answers to clients that read parts."""
 SMALL_BYTES: Final = 1 << 12
 """Smaller values are never sent in parts."""
 MAX_WAIT_MS: Final = 10_000

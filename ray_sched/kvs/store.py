@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 V = TypeVar("V")
 
 OVERHEAD_BYTES: Final = 200
-"""What a key takes in memory beside its name and value."""
+"""Bytes that a key takes in memory beside its name and value."""
 MAX_RESULTS: Final = 1 / 16
 """The share of the store that results may take which were also sent to their callers."""
 MAX_FUNCTIONS: Final = 1 / 4
@@ -98,11 +98,11 @@ class Store:
         self._results = _Share(max_bytes * MAX_RESULTS)
         self._functions = _Share(max_bytes * MAX_FUNCTIONS)
         self._numbers = itertools.count(1)
-        """Of large values."""
+        """The numbers for new large values."""
         self._unused: deque[tuple[int, int]] = deque()
         """Large values that no key has any more, each with the number of its parts."""
         self._discarded: list[tuple[int, int]] = []
-        """Those that the current batch has replaced."""
+        """Large values that the current batch has replaced."""
         self._batch: Batch | None = None
         self._undo: list[Callable[[], object]] = []
         """How to undo the writes of the batch in memory."""

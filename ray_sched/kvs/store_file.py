@@ -61,7 +61,7 @@ class DiskFullError(KvsError):
 
 @dataclass
 class Batch:
-    """What a batch of writes changes in the file."""
+    """The changes that a batch of writes makes to the file."""
 
     removed: set[str] = field(default_factory=set)
     """Keys whose earlier rows are deleted."""
@@ -98,13 +98,13 @@ class StoreFile:
             # process has on it.
             with suppress(FileExistsError):
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600))
-            with self._explained(), closing(self._connect("?mode=ro", lock_timeout_s)) as reader:
+            with self._as_kvs_error(), closing(self._connect("?mode=ro", lock_timeout_s)) as reader:
                 self._check(reader)  # to close a connection that can write may change the file
             self._connection = self._connect("", lock_timeout_s)
         except (OSError, sqlite3.Error) as error:
             raise KvsError(f"the store cannot open {path}: {error}; name another file (kvs.path)") from error
         try:
-            with self._explained():
+            with self._as_kvs_error():
                 self._prepare(scratch)
         except BaseException:
             self._connection.close()
@@ -120,8 +120,8 @@ class StoreFile:
         )
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
-        """Turn SQLite's errors into ours."""
+    def _as_kvs_error(self) -> Iterator[None]:
+        """Raise SQLite's errors as KvsError."""
         try:
             yield
         except sqlite3.OperationalError as error:
@@ -176,7 +176,7 @@ class StoreFile:
 
     def rows(self) -> Iterator[tuple[str, int, Lattice]]:
         """Yield the key, the number and the lattice of each row."""
-        with self._explained():
+        with self._as_kvs_error():
             large: dict[int, list[bytes]] = {}
             for id, payload in self._connection.execute("SELECT id, payload FROM large ORDER BY id"):
                 large.setdefault(id // MAX_PARTS, []).append(payload)
@@ -190,12 +190,12 @@ class StoreFile:
             self.unused = [(number, len(parts)) for number, parts in large.items()]
 
     def expiries(self) -> dict[str, float]:
-        with self._explained():
+        with self._as_kvs_error():
             return dict(self._connection.execute("SELECT key, unix_s FROM expiries"))
 
     def accept(self) -> None:
         """Commit the newest format."""
-        with self._explained():
+        with self._as_kvs_error():
             self._connection.execute("COMMIT")
         self._keep_reserve()
 

@@ -108,7 +108,7 @@ class Tasks:
         self._start = start
         self._tasks: set[Task] = set()
         self._waiting: deque[Task] = deque()
-        """Those that have parts to send or to read, in turns."""
+        """The tasks that have parts to send or to read. They take turns."""
         self._in_flight = 0
 
     def __len__(self) -> int:

@@ -98,7 +98,7 @@ class Downloads:
 
     def __init__(self) -> None:
         self._server = f"{random.SystemRandom().getrandbits(64):x}"
-        """Tells the ids of this server from those of the one before it."""
+        """A random id, so that transfer ids differ from those before a restart."""
         self._number = 0
         self._downloads: OrderedDict[str, tuple[float, Sequence[bytes], int]] = OrderedDict()
         """When each was used last, its parts, and how much memory only it takes. The oldest use is first."""

@@ -33,7 +33,7 @@ def join(kind: int, payload: bytes, parts: Sequence[bytes]) -> Lattice:
 
 
 class LargeLWW(LWW):
-    """A last-writer-wins value in parts, which nobody copies as a whole except for original clients."""
+    """A last-writer-wins value in parts, which the store copies as a whole only for original clients."""
 
     parts: tuple[bytes, ...]
     number: int

@@ -18,11 +18,11 @@ from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
 from ray_sched.kvs.vector_clock import VectorClock
 
 VALUE_OVERHEAD_BYTES: Final = 100
-"""What each value of a set or a version takes in memory beside its bytes."""
+"""Bytes that each value of a set or a version takes in memory beside its bytes."""
 
 
 class RowChange(NamedTuple):
-    """What a write has changed."""
+    """The changes that a write has made."""
 
     rows: dict[int, Lattice | None]
     """The rows that are new, or None for those that are gone."""

@@ -25,7 +25,7 @@ BURST: Final = 5
 PERIOD_S: Final = 5.0
 MAX_CAUSES: Final = 1000
 """Causes that a limiter remembers. It forgets the least recent one first."""
-_is_plain: Final = re.compile(r"[\w.:/,+@-]+").fullmatch
+_needs_no_quotes: Final = re.compile(r"[\w.:/,+@-]+").fullmatch
 """Whether a value needs no quotes."""
 
 
@@ -145,4 +145,4 @@ def _content(formatter: logging.Formatter, record: logging.LogRecord) -> dict[st
 
 def _quoted(value: object) -> str:
     text = str(value)
-    return text if _is_plain(text) else json.dumps(text)
+    return text if _needs_no_quotes(text) else json.dumps(text)

@@ -191,7 +191,7 @@ class Relay:
                 return
             self._resume(client)
             if client.session.owes_confirmation:
-                self._send(client, client.session.once())
+                self._send(client, client.session.unnumbered())
             if destination:
                 self._forward(client, destination, parts)
 
@@ -211,7 +211,7 @@ class Relay:
         client.session.take(hello)
         self._resume(client)
         at = " ".join(self._address(socket) for socket in client.answers)
-        self._send(client, client.session.once(WELCOME, at.encode()))
+        self._send(client, client.session.unnumbered(WELCOME, at.encode()))
         for message in client.session.unconfirmed():
             self._send(client, message)
 
@@ -306,7 +306,7 @@ class Relay:
 
     def _sweep(self, now: float) -> None:
         for client in list(self._clients.values()):
-            self._send(client, client.session.once())
+            self._send(client, client.session.unnumbered())
             if client.peer or now < client.gone_at + GONE_S:
                 continue
             if ports.CONNECT in client.requests:

@@ -21,7 +21,7 @@ from ray_sched.reference import CloudburstReference as CloudburstReference  # pi
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import delimited, legacy_error, parse
+from ray_sched.wire.codec import delimited, original_error, parse
 
 MAX_ERROR_BYTES: Final = 1_000_000
 """Larger values are not checked for errors."""
@@ -38,7 +38,7 @@ def error_in(value: cb.Value) -> RefusedError | None:
     if value.type != cb.DEFAULT or len(body) > MAX_ERROR_BYTES or b"ERROR" not in body[:32]:
         return None
     pair = _pair_in(body)
-    return legacy_error(*pair) if pair is not None else None
+    return original_error(*pair) if pair is not None else None
 
 
 def _pair_in(body: bytes) -> tuple[str, bytes] | None:
@@ -246,7 +246,7 @@ def as_error(obj: Any) -> RefusedError | None:
     """Return the exception that an `error_value` stands for; None for any other object."""
     if not (type(obj) is tuple and len(obj) == 2 and isinstance(obj[0], str) and isinstance(obj[1], bytes)):
         return None
-    return legacy_error(*obj)
+    return original_error(*obj)
 
 
 def loads_stored(body: bytes) -> Any:

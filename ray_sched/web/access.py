@@ -1,4 +1,5 @@
-"""Who may use the HTTP server: requests with the group's token, from its own page or from programs."""
+"""Access control: the HTTP server accepts requests with the group's token, from its own page or from
+programs."""
 
 from __future__ import annotations
 

@@ -127,7 +127,7 @@ class _Pages:
         return JSONResponse(await self._state(request.path_params["id"]))
 
     async def _state(self, call_id: str, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the state of a call. Raises ProblemError if nobody knows it."""
+        """Return the state of a call. Raises ProblemError if the call is unknown."""
         state = await self._calls.state(call_id, wait_s)
         if state is not None:
             return state
@@ -142,9 +142,9 @@ class _Pages:
     async def call_events(self, request: Request) -> Response:
         call_id = request.path_params["id"]
         if request.headers.get("last-event-id") == _LAST:  # a browser connects again when the events end
-            return Response(status_code=204)  # this tells it not to
+            return Response(status_code=204)  # this status stops it
         first = await self._state(call_id)
-        # Others read the lines themselves, and expect no others than data.
+        # Clients other than browsers parse the events themselves, and expect only `data` lines.
         is_browser = "text/event-stream" in request.headers.get("accept", "")
 
         async def events() -> AsyncIterator[str]:

@@ -1,4 +1,4 @@
-"""What the actors of the group know, for the web page."""
+"""The state of the group's actors, for the web page."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The live overview of the page: the state of the group, and statistics of the last minute.
 
-The actors are asked only while somebody looks. Executors send samples of their latest runs with a running
-number, so that one run can stand for several.
+The Web actor polls the others only while a page is open. Executors send samples of their latest runs with a
+running number, so that one run can stand for several.
 """
 
 from __future__ import annotations

@@ -238,7 +238,7 @@ _EXAMPLES: Final = {"number": 1.5, "string": "text", "boolean": True, "null": No
 
 
 def as_page(document: Mapping[str, Any], address: str) -> str:
-    """Return the document as a plain HTML page."""
+    """Return the document as a static HTML page."""
     parts = [_PAGE]
     for path, methods in document["paths"].items():
         for method in sorted(methods.keys() - {"parameters"}, reverse=True):

@@ -33,7 +33,7 @@ def will_be_at(key: str) -> bytes:
 
 
 def running(progress: cb.Progress) -> bytes:
-    """Only callers get this that have asked for items or prints, or whose arguments are in files."""
+    """Return a progress answer, for callers that want items or prints, or have arguments in files."""
     return PROGRESS + progress.SerializeToString()
 
 

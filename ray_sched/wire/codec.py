@@ -1,9 +1,9 @@
 """Parsing messages, writing fields by hand where speed matters, and the replies to requests.
 
-A refused request gets a `GenericResponse` with one of the legacy error codes. The reason in words would
-change the bytes that legacy clients expect, so it is a second part of the reply, for clients that ask for it:
-ours add `WANTS_REASON` to their requests as a second part. A legacy scheduler fails at such a part. So our
-client first sends a connect request with `WANTS_REASON` as its only part. Only our scheduler adds an empty
+A refused request gets a `GenericResponse` with one of the original error codes. The reason in words would
+change the bytes that original clients expect, so it is a second part of the reply, for clients that ask for
+it: ours add `WANTS_REASON` to their requests as a second part. An original scheduler fails at such a part. So
+our client first sends a connect request with `WANTS_REASON` as its only part. Only our scheduler adds a
 second part to the reply.
 """
 
@@ -22,7 +22,7 @@ PROGRAM: Final = b"ray_sched:program "
 """A connect request that begins with this reports a program. Then come its id, the address for its results,
 and its name, with spaces between them. See `core/calls/programs.py`."""
 GOODBYE: Final = b"ray_sched:goodbye "
-"""The same for a program that ends, with its id alone."""
+"""A connect request that begins with this reports the end of a program. Then comes the program's id."""
 
 BATCH_CALLS: Final = 100
 """Calls, or results, in one message."""
@@ -77,7 +77,7 @@ def parse(kind: type[M], body: bytes) -> M:
 
 
 def parse_text(what: str, body: bytes) -> str:
-    """Return a message that is a plain string. Raises BadMessageError if it is not UTF-8."""
+    """Return a message that is a bare string. Raises BadMessageError if it is not UTF-8."""
     try:
         return body.decode()
     except UnicodeDecodeError as error:
@@ -175,7 +175,7 @@ def error_name(reply: Reply) -> str:
     return cb.CloudburstError.Name(response.error)
 
 
-def legacy_error(text: str, response: bytes) -> errors.RefusedError | None:
+def original_error(text: str, response: bytes) -> errors.RefusedError | None:
     """Return the exception for the error value `(text, response)`; None for any other pair.
 
     Original executors store such a pair in place of a result: "ERROR: ..." and a serialized

@@ -86,7 +86,7 @@ class RelaySession:
         """The number of the last message from the other side."""
         self._unconfirmed: deque[tuple[int, bytes]] = deque()
         self._unconfirmed_bytes = 0
-        self._said = received
+        self._last_confirmed = received
         """The last number that was confirmed to the other side."""
         self._received_bytes = 0
 
@@ -101,7 +101,10 @@ class RelaySession:
 
     @property
     def owes_confirmation(self) -> bool:
-        return self.received >= self._said + CONFIRM_AFTER or self._received_bytes >= CONFIRM_AFTER_BYTES
+        return (
+            self.received >= self._last_confirmed + CONFIRM_AFTER
+            or self._received_bytes >= CONFIRM_AFTER_BYTES
+        )
 
     def next(self, parts: Iterable[bytes]) -> bytes:
         """Return a message that arrives. Raises BadMessageError if it is too large."""
@@ -113,7 +116,7 @@ class RelaySession:
         self._unconfirmed_bytes += len(message)
         return message
 
-    def once(self, *parts: bytes) -> bytes:
+    def unnumbered(self, *parts: bytes) -> bytes:
         """Return a message that gets lost if the connection breaks. Without parts, it only confirms."""
         return self._pack(0, parts)
 
@@ -137,7 +140,7 @@ class RelaySession:
             self._unconfirmed_bytes -= len(self._unconfirmed.popleft()[1])
 
     def _pack(self, number: int, parts: Iterable[bytes]) -> bytes:
-        self._said, self._received_bytes = self.received, 0
+        self._last_confirmed, self._received_bytes = self.received, 0
         packed = [_HEADER.pack(number, self.received)]
         for part in parts:
             packed += _LENGTH.pack(len(part)), part

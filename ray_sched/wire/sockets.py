@@ -116,12 +116,12 @@ LITERAL_ADDRESS: Final = re.compile(
 """IP address, port, and the port's public key if the group uses CURVE (see `curve`). Clients of 0.2 may add
 `+PORT`, which is ignored."""
 ADDRESS: Final = re.compile(r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|[A-Za-z0-9._-]{1,253}):(\d{1,5})" + _KEY)
-"""The same, or with a host name."""
+"""A ZeroMQ address with an IP address or a host name."""
 REFUSAL_S: Final = 3.0
 
 
 def refuses(address: str) -> bool:
-    """Return whether the computer at a ZeroMQ address answers that nobody listens there."""
+    """Return whether the computer at a ZeroMQ address refuses connections to that port."""
     parts = ADDRESS.fullmatch(address)
     if parts is None:
         return False
@@ -304,7 +304,7 @@ class Channels:
 
 
 def is_taken(ip: str, port: int) -> bool:
-    """Return whether somebody listens on a port. ZeroMQ takes a hundred times as long to find that out."""
+    """Return whether a process listens on a port. ZeroMQ takes a hundred times as long to find that out."""
     with sockets.socket(sockets.AF_INET6 if ":" in ip else sockets.AF_INET) as probe:
         probe.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
         try:

@@ -1,4 +1,4 @@
-"""Which versions a program and a group have. The group names its own in the reply to a connect request."""
+"""The versions of a program and of a group. The group names its own in the reply to a connect request."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ def test_a_key_that_an_original_anna_cannot_delete() -> None:
     client.start(Operation.remove("k", LWW(1, b"")))
     client.locate({"k": [ONE]})
     client.answer(client.requests[0], anna.KeyTuple(key="k"))
-    assert "an original Anna deletes plain values only" in str(client.error())
+    assert "an original Anna deletes only values from `put`" in str(client.error())
 
 
 def test_an_original_anna_says_of_an_empty_value_that_it_does_not_exist() -> None:

@@ -44,7 +44,7 @@ READ_ATTEMPTS: Final = 3
 IDLE_S: Final = 0.5
 """The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
 STANDBY_SLEEP_S: Final = 0.05
-"""Its shortest sleep while another thread receives."""
+"""The shortest sleep of the connection's own thread while another thread receives."""
 RESEND_S: Final = 0.01
 """Pause between attempts to send requests while there is no connection."""
 
@@ -75,7 +75,7 @@ class Connection:
         Raises ConfigError if `local_ip` is not an address of this machine, NotRunningError if `host` is none.
         """
         self.host = f"{host}:{relay_port}" if relay_port else host
-        """What `connect` takes for this scheduler."""
+        """The scheduler's address, as `connect` takes it."""
         self._ip = host
         self._relay_port = relay_port
         self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None

@@ -100,11 +100,11 @@ class Link:
             elif parts:
                 taken.append(parts)
         if self.is_open and self._session.owes_confirmation:
-            self._send(self._session.once())
+            self._send(self._session.unnumbered())
         return taken
 
     def close(self) -> None:
-        self._send(self._session.once(GOODBYE))
+        self._send(self._session.unnumbered(GOODBYE))
         self.socket.disable_monitor()
         self.socket.close()
 
@@ -112,7 +112,7 @@ class Link:
         self.is_open = False
         has_message(self.socket)  # this lets ZeroMQ notice the new connection
         confirmed = b"%d" % self._session.confirmed
-        self._send(self._session.once(HELLO, self._id, confirmed, " ".join(self.addresses).encode()))
+        self._send(self._session.unnumbered(HELLO, self._id, confirmed, " ".join(self.addresses).encode()))
 
     def _on_welcome(self, addresses: bytes = b"") -> None:
         if addresses:  # else the message only confirms

@@ -38,14 +38,14 @@ _MAY_INSTALL_US: Final = (
 _PREFIX: Final = "RAY_SCHED_"
 _OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", ray_environment.ANY_RAY, processes.MARK)
 
-_LEGACY: Final = {
+_ORIGINAL_SETTINGS: Final = {
     "ip": "host",
     "mgmt_ip": "mgmt",
     "scheduler.routing_address": "kvs.host",
     "scheduler.policy": "policy.name",
 }
 """Keys of the original Cloudburst, and the settings that they stand for."""
-_LEGACY_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
+_ORIGINAL_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
 
 # fmt: off
 _REMOVED: Final = frozenset((
@@ -142,15 +142,15 @@ def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, 
     sections = {name.partition(".")[0] for name in {*known, *_REMOVED} if "." in name}
     given: _Given = {}
     for key, value in _flat(content, sections):
-        name = _LEGACY.get(key, key)
-        if key in _LEGACY_IGNORED:
+        name = _ORIGINAL_SETTINGS.get(key, key)
+        if key in _ORIGINAL_IGNORED:
             log.info("%s: %s has no meaning here and is ignored", file, key)
         elif key in _REMOVED:
             log.warning("%s: %s is no longer a setting and is ignored", file, key)
         elif name in sections:
             raise ConfigError(f"{file}: {key} = {value!r} is not allowed; it is a section with settings")
         elif name not in known:
-            raise _no_setting(str(file), key, {*known, *sections, *_LEGACY})
+            raise _no_setting(str(file), key, {*known, *sections, *_ORIGINAL_SETTINGS})
         elif name in given:
             raise ConfigError(f"{file}: {key} = {value!r} sets {name} a second time; give it once")
         else:

@@ -32,7 +32,7 @@ def adopt_orphans() -> None:
 
 @functools.cache
 def machine() -> str:
-    """Return what tells this machine, its present start, and this container from others."""
+    """Return an id of this machine, its current boot, and this container."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"
 

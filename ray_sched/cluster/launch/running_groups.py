@@ -33,9 +33,9 @@ class RunningGroup:
     host: str
     group: str
     ray_address: str
-    """`HOST:PORT` of its Ray cluster; empty while that starts."""
+    """`HOST:PORT` of the group's Ray cluster; empty while that starts."""
     pid: int
-    """Its supervisor's process; 0 if it has none, because it was detached in an existing Ray cluster."""
+    """The supervisor's process id; 0 if the group was detached in an existing Ray cluster."""
     pid_started: int
     """When the supervisor started, in clock ticks since boot, as process ids are reused. Without a
     supervisor: when the group started, in Unix seconds."""

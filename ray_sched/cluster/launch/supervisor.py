@@ -70,7 +70,7 @@ def forget_ended(host: str) -> None:
 
     try:
         connect(entry.ray_address)
-    except NotRunningError:  # nobody knows whether the group still runs
+    except NotRunningError:  # the group may still run
         return
     from ray_sched.cluster import names
 

@@ -55,7 +55,7 @@ class PlannedFunction(NamedTuple):
     key: bytes
     """The beginning of its entry in a schedule's map of arguments."""
     request: Request
-    """What a policy gets for a call without references."""
+    """The policy's request for a call without references."""
     kind: str
 
 

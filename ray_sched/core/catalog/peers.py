@@ -1,4 +1,4 @@
-"""What schedulers send each other: the names of their DAGs, and where functions are pinned."""
+"""Gossip between schedulers: the names of their DAGs, and where functions are pinned."""
 
 from __future__ import annotations
 

@@ -27,9 +27,9 @@ EXPIRES_S: Final = 86_400
 GENERATED_MARK: Final = "~"
 """Separates a readable name from a hash in the names that clients generate for functions and DAGs."""
 PROGRAM: Final = f"program{GENERATED_MARK}"
-"""The beginning of the names under which the source files of programs are stored like functions..."""
+"""The beginning of the names under which the source files of programs are stored like functions."""
 LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
-"""...and of those that functions with a public name need, which do not expire."""
+"""The prefix for source files that functions with a public name need. These files do not expire."""
 
 
 KINDS: Final = "ray_sched/kinds"

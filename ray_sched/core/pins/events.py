@@ -1,5 +1,4 @@
-"""Pins: functions of DAGs that are loaded on executors. What `Pinning` is asked for, and the effects it
-returns."""
+"""The requests that `Pinning` takes, and the effects that it returns."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Functions that executors have, or may have, though no DAG needs them there: pins that are LEAVING or LOST.
 
 - If an executor reports such a function, a DAG that lacks it keeps it there: after a restart, say, or when an
-  executor was only cut off. Otherwise the executor is told to unpin it.
+  executor was only cut off. Otherwise the executor gets an unpin message.
 - That message may be lost, so it is repeated. After `UNPINS` times another scheduler must have pinned the
   function there, too. What never was sent from here belongs to others anyway, and is left alone.
 - An executor does not have the function if its status lacks it and an earlier one named it. Without the
@@ -37,7 +37,7 @@ class Leftovers:
         self._settle_s = settle_s
 
     def unpin(self, pin: TrackedPin, now: float) -> None:
-        """Tell the executor to unpin the function, unless another DAG holds it there."""
+        """Send the executor an unpin message, unless another DAG holds it there."""
         pin.due = now + self._settle_s
         self._pins.move(pin, LEAVING, now)
         if pin.state is LEAVING:

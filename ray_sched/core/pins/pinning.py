@@ -7,7 +7,7 @@ What happens to a pin that is
   it is given up with all of its pins; an existing DAG tries again after `RETRY_S`.
 - lost: its executor is gone, or restarted without the function. It is replaced in the same way, as long as
   its DAG exists. Lost pins get free executors before new DAGs do.
-- accepted too late: the executor is told to unpin it (`pin_leftovers`).
+- accepted too late: the executor gets an unpin message (`leftovers.py`).
 
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they
 send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
@@ -139,7 +139,7 @@ class Pinning:
         return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
-        """Give up a creation that nobody waits for any more."""
+        """Give up a creation that no client waits for any more."""
         for dag in [dag for dag, creation in self._creations.items() if creation.transaction == transaction]:
             self._fail(dag, reason, now)
         return self._advance(now)

@@ -4,7 +4,7 @@
 - Where executors hold several functions, as without a management node, the one with the fewest gets the next.
 - Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
   the one with the most room.
-- Executors of the original Cloudburst restart when they are told to unpin a function, which takes seconds. So
+- Executors of the original Cloudburst restart after an unpin message, which takes seconds. So
   others come first.
 - Those that hold several functions end if one of them takes batches. So such a function is alone there.
 """
@@ -68,7 +68,7 @@ class Placement:
         return bool(self._capacity) or same or not self._pins.is_ours(leaving.address)
 
     def _restarts(self, address: Address) -> bool:
-        """Return whether an executor may restart now, because it was told to unpin a function."""
+        """Return whether an executor may restart now, because it got an unpin message."""
         return not self._pins.is_ours(address) and any(
             pin.state in (CANCELLED, LOST) for pin in self._pins.of(address)
         )

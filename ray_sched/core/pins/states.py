@@ -9,7 +9,7 @@ it.
 | SENT      | the pin was sent to the executor, which has not answered                 | SendPin         |
 | HELD      | the executor has the function                                            |                 |
 | CANCELLED | like SENT, but no DAG needs the pin any more                             | SendUnpin       |
-| LEAVING   | the executor was told to unpin the function, and gets no new pin so long | SendUnpin       |
+| LEAVING   | the executor got an unpin message, and gets no new pin meanwhile         | SendUnpin       |
 | LOST      | the executor may have the function, but no DAG relies on it              |                 |
 | ENDED     | the executor does not have the function                                  | Forget          |
 """
@@ -147,7 +147,7 @@ class PinTable:
             self.emit(SendPin(pin.address, pin.function, pin.request.batching, request))
         elif pin.state in (CANCELLED, LEAVING) and not self._is_held_for_another(pin):
             pin.unpins += 1
-            self._trace(pin, now, "was told to unpin {0}")
+            self._trace(pin, now, "was sent an unpin of {0}")
             self.emit(SendUnpin(pin.address, pin.function))
         elif pin.state is ENDED and before is not WANTED and not self._with_same_function(pin):
             self.emit(Forget(pin.address, pin.function))
