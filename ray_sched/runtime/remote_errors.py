@@ -7,15 +7,12 @@ import os
 import re
 import sys
 import traceback
-from types import CodeType
-from typing import Any, Final
+from typing import Final
 
 import ray_sched
-from ray_sched import pickling
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import (
     CallCancelledError,
-    ExecutionError,
     ExecutorDiedError,
     KeyMissingError,
     OutOfMemoryError,
@@ -24,13 +21,18 @@ from ray_sched.errors import (
     failed,
 )
 from ray_sched.moved import pickled_by_former_name
+from ray_sched.runtime.error_pickles import _with_type as _with_type  # pickles name it in this module
+from ray_sched.runtime.error_pickles import describe as describe
+from ray_sched.runtime.error_pickles import pickled as pickled
+from ray_sched.runtime.error_pickles import unpickled
 from ray_sched.serialization.own_modules import is_own
-from ray_sched.serialization.values import MAX_ERROR_BYTES, PROTOCOL, loads_pickle
+from ray_sched.serialization.values import sendable
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 MAX_TRACEBACK: Final = 20_000
 """Characters. Of a longer traceback, the end is sent."""
+MAX_LINE: Final = MAX_TRACEBACK // 2
 
 
 @pickled_by_former_name
@@ -56,17 +58,18 @@ def error_of(value: cb.Value, refused: RefusedError, what: str, why: str) -> Bas
         return TimeLimitError(f"{what} {refused}")
     if remote.cause == cb.RemoteError.CANCELLED:
         return CallCancelledError(f"{what} {refused}")
+    error: BaseException | None
     if remote.cause != cb.RemoteError.RAISED:
         kind = OutOfMemoryError if remote.cause == cb.RemoteError.OUT_OF_MEMORY else ExecutorDiedError
-        return kind(str(failed(what, refused, why)))
-    error = _raised(remote.pickled) if remote.pickled else None
-    if error is None:
+        error = kind(str(failed(what, refused, why)))
+    elif (error := unpickled(remote.pickled)) is None:
         error = failed(what, refused, why)
     if remote.traceback:
-        where = f"function {title(remote.function)!r}"
-        where += f" of {what}" if what.startswith("DAG") else ""
+        where = f"function {title(remote.function)!r}" if remote.function else what
+        where += f" of {what}" if remote.function and what.startswith("DAG") else ""
         lines = _with_source(remote.traceback)
-        error.__cause__ = RemoteTraceback(f'\n"""\nIn {where}:\n{lines}"""\nMore: {why}')
+        cause = RemoteTraceback(f'\n"""\nIn {where}:\n{lines}"""\nMore: {why}')
+        object.__setattr__(error, "__cause__", cause)  # the error's class may be frozen
     return error
 
 
@@ -106,98 +109,27 @@ def _is_in(file: str, line: int, function: str) -> bool:
     return False
 
 
-def _raised(pickled: bytes) -> BaseException | None:
-    """Return the function's error, made an ExecutionError as well; None if that is not possible here."""
-    try:
-        made = loads_pickle(pickled)
-        if isinstance(made, ExecutionError):
-            return made
-        kind, args, state = made
-        # Others would end the caller's program or iteration.
-        if not issubclass(kind, Exception) or issubclass(kind, (StopIteration, StopAsyncIteration)):
-            return None
-        return _with_type(kind, args, state)
-    except Exception:
-        return None
-
-
-@pickled_by_former_name
-def _with_type(kind: type[Exception], args: tuple[Any, ...], state: dict[str, Any]) -> Exception:
-    both = _both(kind)
-    try:
-        error = both(*args)
-    except Exception:  # the constructor takes other arguments than `Exception` got from it
-        error = both.__new__(both, *args)
-    if kind.__reduce__ is BaseException.__reduce__:
-        error.args = args
-    error.__setstate__(state)
-    return error
-
-
-def _both(kind: type[Exception]) -> type[Exception]:
-    """Return a subclass of both the error's type and ExecutionError."""
-
-    def reduce(error: Exception) -> tuple[Any, ...]:
-        return _with_type, _reduced(error, kind)
-
-    members = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__reduce__": reduce}
-    return type(kind.__name__, (ExecutionError, kind), members)
-
-
-def _reduced(error: BaseException, kind: type[BaseException]) -> tuple[Any, tuple[Any, ...], dict[str, Any]]:
-    """Return the type, arguments and attributes of which `_with_type` makes an equal error."""
-    reduced: Any = kind.__reduce__(error)
-    made, args, *state = reduced
-    if made not in (kind, type(error)):
-        return kind, error.args, vars(error)
-    return kind, args, (state[0] if state else None) or {}
-
-
 # --- for executors ---
 
 
-def describe(error: BaseException) -> str:
-    """Return an error's message, or its type if there is none."""
-    try:
-        return str(error) or type(error).__name__
-    except BaseException:
-        return type(error).__name__
-
-
-def pickled(error: BaseException) -> bytes:
-    """Return the pickled error for `_raised`; empty if that is not possible.
-
-    What cannot be pickled or is very large is left out: first the attributes, then the arguments.
-    """
-    if isinstance(error, ExecutionError):  # of a call that the function made
-        return _dumps(error)
-    try:
-        kind, args, state = _reduced(error, type(error))
-    except BaseException:
-        return b""
-    return _dumps((kind, args, state)) or _dumps((kind, args, {})) or _dumps((kind, (describe(error),), {}))
-
-
-def _dumps(obj: object) -> bytes:
-    try:
-        body = pickling.dumps(obj, PROTOCOL)
-    except BaseException:
-        return b""
-    return body if len(body) <= MAX_ERROR_BYTES // 2 else b""
-
-
-def _is_ours(code: CodeType) -> bool:
-    """Return whether code belongs to this package, or to a function made by `client.functions.by_value`."""
-    return code.co_filename.startswith(_OURS) or code.co_name.startswith("ray_sched_")
+def is_ours(file: str, function: str) -> bool:
+    """Return whether code belongs to this package, or to a function made by `pickling.by_value`."""
+    return file.startswith(_OURS) or function.startswith("ray_sched_")
 
 
 def trace_of(error: BaseException) -> str:
-    """Return the traceback as text, from the user's first line on."""
+    """Return the traceback as text, from the user's first line on. It includes the error's causes and
+    notes."""
     try:
         frames = BaseException.__dict__["__traceback__"].__get__(error)
-        while frames is not None and _is_ours(frames.tb_frame.f_code):
+        while frames is not None and is_ours(
+            frames.tb_frame.f_code.co_filename, frames.tb_frame.f_code.co_name
+        ):
             frames = frames.tb_next
-        return "".join(traceback.format_exception(type(error), error, frames))[-MAX_TRACEBACK:]
+        lines = traceback.format_exception(type(error), error, frames)
+        # A long message must not push the frames out.
+        shown = [line if len(line) <= MAX_LINE else f"{line[:MAX_LINE]} ...\n" for line in lines]
+        return sendable("".join(shown)[-MAX_TRACEBACK:])
     except BaseException:
         return ""
 
@@ -211,19 +143,19 @@ def place_of(error: BaseException) -> str:
     except BaseException:
         return ""
     users = [(file, line) for file, line in places if not file.startswith(_OURS)]
-    return f"line {users[-1][1]} of {users[-1][0]}" if users else ""
+    return sendable(f"line {users[-1][1]} of {users[-1][0]}") if users else ""
 
 
 def kind_of(error: BaseException) -> str:
     """Return the types of an error and its causes, for logs: the messages may contain user data."""
     causes = [error]
-    while (cause := causes[-1].__cause__) is not None and len(causes) < 5:
+    while (cause := BaseException.__dict__["__cause__"].__get__(causes[-1])) is not None and len(causes) < 5:
         causes.append(cause)
     return " from ".join(type(cause).__name__ for cause in causes)
 
 
 def parts_of(error: BaseException) -> tuple[str, bytes, str]:
-    """Return an error as it is sent: its message, its pickle and its traceback."""
+    """Return an error as it is sent: its message, its pickle and its traceback. Never raises."""
     return describe(error), pickled(error), trace_of(error)
 
 

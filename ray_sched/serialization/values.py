@@ -25,6 +25,8 @@ from ray_sched.wire.codec import delimited, original_error, parse
 
 MAX_ERROR_BYTES: Final = 1_000_000
 """Larger values are not checked for errors."""
+MAX_TEXT: Final = MAX_ERROR_BYTES // 10
+"""Characters of an error's text that are sent."""
 PROTOCOL: Final = 4
 """The highest pickle protocol that all original programs can read. Those on Python 3.8 or later write 5."""
 _STRINGS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
@@ -108,7 +110,11 @@ def from_value(value: cb.Value) -> Any:
     cannot be read, for example because a module is missing here.
     """
     if value.shared:
-        return shared_files.read(value.shared)
+        content = shared_files.content_of(value.shared)
+        try:
+            return content.load()
+        except Exception as error:
+            raise _not_loaded(error) from error
     body = value.body
     if value.type == cb.DEFAULT:
         return _unpickle(body)
@@ -224,7 +230,13 @@ def dumps_as_original(obj: Any) -> bytes:
 
 def error_value(text: str, code: cb.CloudburstError) -> tuple[str, bytes]:
     """Return the original Cloudburst's result for a failed call: 'ERROR: <text>' and a GenericResponse."""
-    return f"ERROR: {text}", cb.GenericResponse(success=False, error=code).SerializeToString()
+    return f"ERROR: {sendable(text)}", cb.GenericResponse(success=False, error=code).SerializeToString()
+
+
+def sendable(text: str) -> str:
+    """Return an error's text as messages can carry it: not too long, and with lone surrogates escaped."""
+    text = str.encode(text, errors="backslashreplace").decode()
+    return text if len(text) <= MAX_TEXT else f"{text[: MAX_TEXT - 4]} ..."
 
 
 def failure(
@@ -238,7 +250,11 @@ def failure(
 ) -> bytes:
     """Return a serialized error value. Our clients use the additional fields to raise the exception."""
     value = to_value(error_value(text, code))
-    value.error.CopyFrom(cb.RemoteError(cause=cause, pickled=pickled, traceback=traceback, function=function))
+    value.error.CopyFrom(
+        cb.RemoteError(
+            cause=cause, pickled=pickled, traceback=sendable(traceback), function=sendable(function)
+        )
+    )
     return value.SerializeToString(deterministic=True)
 
 
@@ -269,18 +285,30 @@ def loads_pickle(body: bytes) -> Any:
 def _unpickle(body: bytes) -> Any:
     try:
         return unpickling.load(body)
-    except (pickle.UnpicklingError, EOFError):
-        return body
     except Exception as error:
-        # Other bytes may also fail like this. Only a real pickle has this start and this end.
-        if body[:1] == b"\x80" and body[-1:] == b".":
-            hint = ""
-            if isinstance(error, ModuleNotFoundError):
-                hint = (
-                    "; make the module importable here (PYTHONPATH where the executors are started), or have "
-                    "it pickled by value (cloudpickle.register_pickle_by_value)"
-                )
-            raise BadMessageError(
-                f"a pickled value does not load here: {type(error).__name__}: {error}{hint}"
-            ) from error
-        return body
+        # Original programs send bytes as they are. Only a real pickle has this start and this end.
+        if body[:1] != b"\x80" or body[-1:] != b".":
+            return body
+        if isinstance(error, (pickle.UnpicklingError, EOFError)) and not _runs_code(body):
+            return body
+        raise _not_loaded(error) from error
+
+
+def _runs_code(body: bytes) -> bool:
+    """Return whether the bytes are a complete pickle that names a class or function, which may raise
+    anything."""
+    try:
+        names = {opcode.name for opcode, _, _ in pickletools.genops(body)}
+    except (ValueError, Warning):
+        return False
+    return not names.isdisjoint(("GLOBAL", "STACK_GLOBAL"))
+
+
+def _not_loaded(error: Exception) -> BadMessageError:
+    hint = ""
+    if isinstance(error, ModuleNotFoundError):
+        hint = (
+            "; make the module importable here (PYTHONPATH where the executors are started), or have "
+            "it pickled by value (cloudpickle.register_pickle_by_value)"
+        )
+    return BadMessageError(f"a pickled value does not load here: {type(error).__name__}: {error}{hint}")

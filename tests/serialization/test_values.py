@@ -255,3 +255,19 @@ def test_arrays_and_what_cannot_be_read_here_are_compared_too() -> None:
     assert not is_same(
         None, cb.Value(body=b"\x80\x04\x8c\x0eno_such_module\x8c\x01f\x93.").SerializeToString()
     )
+
+
+class Unloadable:
+    def __init__(self, body: bytes, size: int) -> None:
+        self._reduced = pickle.loads, (body,), bytes(size)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+@pytest.mark.parametrize(("body", "error"), [(b"", EOFError), (b"?", pickle.UnpicklingError)])
+def test_an_error_while_unpickling_is_not_taken_for_raw_bytes(body: bytes, error: type, size: int) -> None:
+    with pytest.raises(BadMessageError, match=error.__name__) as raised:
+        from_value(to_value(Unloadable(body, size), shares=True))
+    assert type(raised.value.__cause__) is error

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from ray_sched.blobs.shared_files import OwnFile
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
-from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError, RaySchedError
+from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import error_in, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -87,10 +87,10 @@ def when_complete(
                 place.CopyFrom(value)
                 place.whole = True
             send()
-        except RaySchedError as error:
-            fail(error)
         except concurrent.futures.CancelledError:
             fail(ExecutionError(f"{what} did not run: an argument was cancelled"))
+        except Exception as error:  # a function's error may be no ExecutionError
+            fail(error)
 
     for future in futures.values():
         future.add_done_callback(on_done)
