@@ -3,10 +3,16 @@
 A counter is a vector clock. Each writer has its own entries, which only grow, and the store keeps the highest
 value of each. A set is a set lattice. A dictionary is a set of its keys, and one key of the store for each
 value, where the last write wins.
+
+A writer must notice that a counter was deleted, or it would write its earlier sums again. So a counter has a
+second key with a random generation, which is deleted with it. A writer that finds another generation there
+continues with new entries.
 """
 
 from __future__ import annotations
 
+import contextlib
+import numbers
 import threading
 import uuid
 from collections import Counter as Counts
@@ -25,6 +31,34 @@ DIGIT_BITS: Final = 16
 HIGHEST: Final = 2**32 - 1
 HINT: Final = dumps("a counter: read it with client.counter(key).value")
 """The value at a counter's key, beside the clock."""
+GENERATION: Final = "/~generation"
+"""The suffix of a counter's second key."""
+
+
+class _Writer:
+    """The entries that one client or executor has in one generation of a counter."""
+
+    def __init__(self, generation: bytes) -> None:
+        self.generation = generation
+        self._name = uuid.uuid4().hex[:16]
+        self._totals: Counts[str] = Counts()
+
+    def add(self, number: int) -> dict[str, int]:
+        """Add a number, and return the entries that have changed."""
+        sign, rest, place = "+" if number >= 0 else "-", abs(number), 0
+        changed = {}
+        while rest:
+            digit = rest & (1 << DIGIT_BITS) - 1
+            entry = f"{self._name}{sign}{place}"
+            if self._totals[entry] + digit > HIGHEST:  # continue with new entries
+                self._name = uuid.uuid4().hex[:16]
+                continue
+            if digit:
+                self._totals[entry] += digit
+                changed[entry] = self._totals[entry]
+            rest >>= DIGIT_BITS
+            place += 1
+        return changed
 
 
 class State:
@@ -34,32 +68,25 @@ class State:
         """`client` returns a client whose state this is, for pickles."""
         self.kvs = kvs
         self._client = client
-        self._writer = uuid.uuid4().hex[:16]
         self._lock = threading.Lock()
-        self._totals: dict[str, Counts[str]] = {}
-        """The entries of this writer, by counter."""
+        self._writers: dict[str, _Writer] = {}
+        """By counter."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _state_of, (self._client(),)
 
     def add(self, key: str, number: int) -> None:
-        sign, rest, place = "+" if number >= 0 else "-", abs(number), 0
-        changed = {}
+        if not number:
+            return
+        stored = self.kvs.get_bytes(key + GENERATION)
         with self._lock:
-            totals = self._totals.setdefault(key, Counts())
-            while rest:
-                digit = rest & (1 << DIGIT_BITS) - 1
-                entry = f"{self._writer}{sign}{place}"
-                if totals[entry] + digit > HIGHEST:  # continue as another writer
-                    self._writer = uuid.uuid4().hex[:16]
-                    continue
-                if digit:
-                    totals[entry] += digit
-                    changed[entry] = totals[entry]
-                rest >>= DIGIT_BITS
-                place += 1
-        if changed:
-            self.kvs.put(key, SingleCausal(changed, frozenset([HINT])))
+            writer = self._writers.get(key)
+            if writer is None or writer.generation != stored:
+                writer = self._writers[key] = _Writer(stored or dumps(uuid.uuid4().hex))
+            changed = writer.add(number)
+        self.kvs.put(key, SingleCausal(changed, frozenset([HINT])))
+        if stored is None:
+            self.kvs.put_bytes(key + GENERATION, writer.generation)
 
     def total(self, key: str) -> int:
         held = _of_type(key, self.kvs.get(key), SingleCausal, "counter")
@@ -69,10 +96,15 @@ class State:
             total += (count if sign == "+" else -count) << DIGIT_BITS * int(place)
         return total
 
-    def forget(self, key: str) -> None:
-        """Start from 0 again, because the key was deleted."""
-        with self._lock:
-            self._totals.pop(key, None)
+    def delete(self, key: str) -> None:
+        """Delete a value, counter, set or dictionary, with all its keys in the store."""
+        held = self.kvs.get(key)
+        if isinstance(held, SingleCausal):
+            self.kvs.remove(key + GENERATION)
+        elif isinstance(held, SetLattice):
+            with contextlib.suppress(BadMessageError):  # it is a set
+                SharedDict(self, key).clear()
+        self.kvs.remove(key)
 
 
 def _state_of(client: Any) -> State:
@@ -125,7 +157,7 @@ class SharedSet:
     def value(self) -> set[Any]:
         """The members, as a Python set."""
         held = _of_type(self.key, self._state.kvs.get(self.key), SetLattice, "set")
-        return set() if held is None else set(map(loads, held.values))
+        return set() if held is None else set(map(loads, sorted(held.values)))
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.value)
@@ -143,45 +175,70 @@ class SharedSet:
 class SharedDict(MutableMapping[Any, Any]):
     """A dictionary in the key-value store that many programs and functions can change at the same time.
 
-    The last write of an entry wins. Its keys are strings, numbers, or tuples of these.
+    The last write of an entry wins. Its keys are strings, numbers, or tuples of these. Equal keys, such
+    as 1 and 1.0, name the same entry.
     """
 
     def __init__(self, state: State, key: str) -> None:
         self._state = state
         self.key = check_name("a dict", key)
 
-    def _key_of(self, entry: Any) -> str:
-        if not isinstance(entry, (str, int, float, bytes, tuple, type(None))):
+    def _keys_of(self, entry: Any, *, with_equal_numbers: bool = False) -> list[str]:
+        """Return the keys of the store that may hold an entry. The first is written, and has priority.
+
+        Version 0.2 wrote the others: it used the `repr` of the entry as it was given.
+        """
+        normal = _normalized(entry)
+        if not isinstance(normal, (str, int, numbers.Number, bytes, tuple, type(None))):
             raise BadMessageError(f"dict {self.key!r}: {entry!r} cannot be a key: use a string or a number")
-        return f"{self.key}/{entry!r}"
+        forms = [normal, entry]
+        if with_equal_numbers and isinstance(normal, int) and abs(normal) <= 2**53:
+            forms += [form for form in (float(normal), bool(normal)) if form == normal]
+        return [*dict.fromkeys(f"{self.key}/{form!r}" for form in forms)]
+
+    def _stored(self, entry: Any) -> dict[str, Lattice]:
+        """Return the lattices of an entry, by key. Raises KeyError if there are none."""
+        keys = self._keys_of(entry, with_equal_numbers=True)
+        found = self._state.kvs.get_many(keys)
+        stored = {key: lattice for key in keys if (lattice := found[key]) is not None}
+        if not stored:
+            raise KeyError(entry)
+        return stored
+
+    def _all_stored(self) -> list[tuple[Any, str, LWW]]:
+        """Return each entry with its key and its lattice. Of equal entries, the one with priority is
+        first."""
+        held = _of_type(self.key, self._state.kvs.get(self.key), SetLattice, "dict")
+        entries = [] if held is None else map(loads, sorted(held.values))
+        places = [(rank, key, entry) for entry in entries for rank, key in enumerate(self._keys_of(entry))]
+        found = self._state.kvs.get_many({key for _, key, _ in places}) if places else {}
+        places.sort(key=lambda place: place[0])
+        return [(entry, key, lattice) for _, key, entry in places if isinstance(lattice := found[key], LWW)]
 
     def __setitem__(self, entry: Any, value: Any) -> None:
-        self._state.kvs.put_bytes(self._key_of(entry), dumps(value))
+        self._state.kvs.put_bytes(self._keys_of(entry)[0], dumps(value))
         self._state.kvs.put(self.key, SetLattice(frozenset([dumps(entry)])))
 
     def __getitem__(self, entry: Any) -> Any:
-        held = self._state.kvs.get(self._key_of(entry))
-        if held is None:
-            raise KeyError(entry)
+        held = next(iter(self._stored(entry).values()))
         return loads(_of_type(self.key, held, LWW, "dict").value)
 
     def __delitem__(self, entry: Any) -> None:
-        self[entry]
-        self._state.kvs.remove(self._key_of(entry))
+        for key in reversed(self._stored(entry)):
+            self._state.kvs.remove(key)
 
     @property
     def value(self) -> dict[Any, Any]:
         """All entries, as a Python dictionary."""
-        held = _of_type(self.key, self._state.kvs.get(self.key), SetLattice, "dict")
-        entries = {} if held is None else {self._key_of(entry): entry for entry in map(loads, held.values)}
-        found = self._state.kvs.get_many(entries) if entries else {}
-        return {
-            entries[key]: loads(lattice.value) for key, lattice in found.items() if isinstance(lattice, LWW)
-        }
+        entries = {}
+        for entry, _, lattice in self._all_stored():
+            if entry not in entries:
+                entries[entry] = loads(lattice.value)
+        return entries
 
     def clear(self) -> None:
-        for entry in self.value:
-            self._state.kvs.remove(self._key_of(entry))
+        for key in {key for _, key, _ in self._all_stored()}:
+            self._state.kvs.remove(key)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.value)
@@ -197,6 +254,25 @@ class SharedDict(MutableMapping[Any, Any]):
 
     def __repr__(self) -> str:
         return f"SharedDict({self.key!r})"
+
+
+def _normalized(entry: Any) -> Any:
+    """Return the simplest built-in value that equals a dictionary's key: "a" for NumPy's "a", 1 for 1.0."""
+    if isinstance(entry, str):
+        return str.__str__(entry)
+    if isinstance(entry, bytes):
+        return bytes(memoryview(entry))
+    if isinstance(entry, tuple):
+        return tuple(map(_normalized, entry))
+    if type(entry).__module__ == "numpy" and type(entry).__name__ in ("bool", "bool_"):
+        return int(entry)
+    if isinstance(entry, numbers.Number):
+        number: Any = entry
+        for kind in (int, float):
+            with contextlib.suppress(ArithmeticError, TypeError, ValueError):  # infinite, or not a number
+                if (simple := kind(number.real)) == number:
+                    return simple
+    return entry
 
 
 _KINDS: Final[dict[type[Lattice], str]] = {SingleCausal: "counter", SetLattice: "set", LWW: "plain value"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any, TypeVar, cast
 
 from ray_sched.client.calls.found_calls import FoundCalls
@@ -10,7 +9,7 @@ from ray_sched.client.session import Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.client.transport.connection import Connection
-from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError, OtherPythonError
+from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
@@ -81,10 +80,7 @@ class StoredValues(Session):
         Raises:
             KvsError: The store refused the request.
         """
-        with contextlib.suppress(LatticeMismatchError, BadMessageError):  # it is not a dictionary
-            self.dict(key).clear()
-        self._kvs.remove(check_name("a key", key))
-        self.state.forget(key)
+        self.state.delete(check_name("a key", key))
 
     def counter(self, key: str) -> Counter:
         """Return a number to which many programs and functions can add at the same time.

@@ -1,0 +1,84 @@
+"""Counters, sets and dictionaries, on a store without a group."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ray_sched.client.state import GENERATION, Counter, SharedDict, SharedSet, State
+from ray_sched.errors import BadMessageError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import SetLattice, SingleCausal
+from ray_sched.serialization.values import dumps
+
+EQUAL = [
+    ["a", np.str_("a")],
+    [b"a", np.bytes_(b"a")],
+    [1, 1.0, True, np.int64(1), np.float32(1), np.True_, Decimal(1), Fraction(1), 1 + 0j],
+    [0, -0.0, False],
+    [0.5, np.float64(0.5), Decimal("0.5")],
+    [float("inf"), np.float64("inf")],
+    [(1, ("a",)), (1.0, (np.str_("a"),))],
+]
+
+
+def state_of(client: KvsClient) -> State:
+    return State(client, lambda: pytest.fail("nothing is pickled here"))
+
+
+def test_a_deleted_counter_starts_at_zero_for_all_its_writers(client: KvsClient) -> None:
+    first, second, deleter = (state_of(client) for _ in range(3))
+    for _ in range(2):
+        Counter(first, "hits").add(1)
+        assert Counter(deleter, "hits").value == 1
+        Counter(second, "hits").add(10)
+        assert Counter(deleter, "hits").value == 11
+        deleter.delete("hits")
+        assert client.existing(["hits", "hits" + GENERATION]) == []
+
+
+def test_a_counter_does_not_grow_with_its_additions(client: KvsClient) -> None:
+    for state in [state_of(client), state_of(client)] * 5:
+        Counter(state, "hits").add(1)
+    held = client.get("hits")
+    assert isinstance(held, SingleCausal) and [*held.vector_clock.values()] == [5, 5]
+
+
+@pytest.mark.parametrize("equal", EQUAL, ids=lambda equal: repr(equal[0]))
+def test_equal_keys_and_members_are_one(client: KvsClient, equal: list[Any]) -> None:
+    entries, members = SharedDict(state_of(client), "dict"), SharedSet(state_of(client), "set")
+    for number, key in enumerate(equal):
+        entries[key] = number
+        members.add(key)
+        assert [entries[each] for each in equal] == [number] * len(equal)
+        assert [*entries.values()] == [number]
+        assert len(members) == 1 and equal[0] in members
+    del entries[equal[0]]
+    assert not entries and equal[-1] not in entries
+
+
+def test_different_keys_stay_apart(client: KvsClient) -> None:
+    expected = {
+        key: repr(key) for key in (True, "1", b"1", (1,), 2**53, 2**53 + 1, 0.1, Decimal("0.1"), None)
+    }
+    entries = SharedDict(state_of(client), "dict")
+    entries.update(expected)
+    assert {repr(key): value for key, value in entries.items()} == {text: text for text in expected.values()}
+    with pytest.raises(BadMessageError, match="cannot be a key"):
+        entries[[1]] = 1
+
+
+@pytest.mark.parametrize("key", [1.0, True, np.str_("a"), (1.0, "a")], ids=repr)
+def test_an_entry_of_version_0_2_is_read_replaced_and_deleted(client: KvsClient, key: Any) -> None:
+    client.put_bytes(f"dict/{key!r}", dumps("old"))
+    client.put("dict", SetLattice(frozenset([dumps(key)])))
+    entries = SharedDict(state_of(client), "dict")
+    assert (entries[key], entries.value) == ("old", {key: "old"})
+    entries[key] = "new"
+    assert (entries[key], entries.value) == ("new", {key: "new"})
+    del entries[key]
+    assert entries.value == {}
