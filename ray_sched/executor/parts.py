@@ -35,7 +35,7 @@ from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.process import memory_guard
+from ray_sched.executor.process import memory_guard, previous_process
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.generators import Generators
@@ -186,10 +186,9 @@ class Components:
             self.load.arrived(number)
         self.previous_calls = self.journal.all()
         """The calls that the previous process did not finish."""
-        self.why_previous_ended = ""
-        """The reason if memory ran out."""
+        self.previous_end = previous_process.ProcessEnd()
         if owns_process:
-            self.why_previous_ended = memory_guard.register(self._guarded_path)
+            self.previous_end = previous_process.take_over(self._guarded_path)
             self.prints.capture()
         self._next_entry = max(self.previous_calls, default=0) + 1
         self.reports = Reports(

@@ -22,10 +22,11 @@ def fallback_errors(
     reason: str,
     code: cb.CloudburstError = cb.EXECUTION_ERROR,
     cause: cb.RemoteError.Cause = cb.RemoteError.RAISED,
+    traceback: str = "",
 ) -> dict[str, Lattice]:
     """Return the error values to write, by key: also the call's id, which a caller that waits for a reply
     polls."""
-    value = failure(reason, code, cause=cause)
+    value = failure(reason, code, cause=cause, traceback=traceback)
     errors: dict[str, Lattice] = {to.call_id: LWW(LOWEST, value)} if to.reply_to else {}
     errors[to.key] = MultiCausal({}, {}, frozenset([value])) if to.causal else LWW(LOWEST, value)
     return errors

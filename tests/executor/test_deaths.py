@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
+import resource
 import subprocess
 import sys
 import threading
@@ -14,7 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from ray_sched.errors import ExecutionError, ExecutorDiedError
 from ray_sched.executor.process import memory_guard
+from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -24,7 +28,8 @@ from tests.waiting import WAIT_S, eventually
 PROGRAM = """
 import pickle, sys, threading
 from ray_sched.executor.executor_server import ExecutorServer
-ExecutorServer(pickle.load(sys.stdin.buffer), 0).start()
+config, owns_process = pickle.load(sys.stdin.buffer)
+ExecutorServer(config, 0, owns_process=owns_process).start()
 threading.Event().wait()
 """
 ENDED = ("ERROR: the executor ended while it ran this call", cb.EXECUTION_ERROR)
@@ -38,11 +43,11 @@ class Hanging:
 
 
 @contextmanager
-def program(bench: Bench, **changes: object) -> Iterator[subprocess.Popen[bytes]]:
+def program(bench: Bench, owns_process: bool = False, **changes: object) -> Iterator[subprocess.Popen[bytes]]:
     """Start an executor in a process of its own, and wait for its first status."""
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdin=subprocess.PIPE) as process:
         assert process.stdin is not None
-        process.stdin.write(pickle.dumps(bench.config.replace(**changes)))
+        process.stdin.write(pickle.dumps((bench.config.replace(**changes), owns_process)))
         process.stdin.close()
         try:
             bench.scheduler.wait_for("status")
@@ -111,10 +116,29 @@ def test_the_next_process_says_what_happened_to_each_call(bench: Bench) -> None:
         assert process.wait(WAIT_S) == 3
     (journal,) = journals.glob("*.journal")
     journal.with_suffix(memory_guard.SUFFIX).write_text("1 2\nmemory ran out")
-    bench.start(owns_process=True)
-    assert failure(bench.result("greedy")) == ("ERROR: memory ran out", cb.EXECUTION_ERROR)
-    causes = [cb.Value.FromString(bench.lattice(key).value).error.cause for key in ("greedy", "behind")]
+    with program(bench, owns_process=True):
+        assert failure(bench.result("greedy")) == ("ERROR: memory ran out", cb.EXECUTION_ERROR)
+        causes = [cb.Value.FromString(bench.lattice(key).value).error.cause for key in ("greedy", "behind")]
     assert causes == [cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.NOT_STARTED]
+
+
+@pytest.mark.parametrize(("crash", "signal"), [("ctypes.string_at(0)", "SIGSEGV"), ("os.abort()", "SIGABRT")])
+def test_the_error_of_a_crash_has_the_signal_and_the_stack(bench: Bench, crash: str, signal: str) -> None:
+    def end(library):  # type: ignore[no-untyped-def]
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        exec(compile(f"import ctypes, os\n{crash}", "/prüfung.py", "exec"))
+
+    bench.register("end", end)
+    with program(bench, owns_process=True) as process:
+        key = bench.call("end")
+        assert process.wait(WAIT_S) < 0
+    with program(bench, owns_process=True):
+        text, _ = failure(bench.result(key))
+        value = cb.Value.FromString(bench.lattice(key).value)
+    error = error_of(value, ExecutionError(text), "function 'end'", "")
+    assert type(error) is ExecutorDiedError and f"{ENDED[0]}: {signal}" in str(error)
+    frames = re.findall(r'File "(.*)", line \d+, in (.*)', str(error.__cause__))
+    assert frames[:2] == [(__file__, "end"), ("/prüfung.py", "<module>")]
 
 
 def test_an_unfinished_branch_does_not_overwrite_the_result(bench: Bench) -> None:

@@ -25,6 +25,7 @@ from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedO
 from ray_sched.executor.io.held_results import HeldResults
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
+from ray_sched.executor.process.previous_process import ENDED
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.journal.record_file import PendingRecords
@@ -53,7 +54,6 @@ LONG_CALL_S: Final = 1.0
 """The results of calls that ran for this time or longer are kept..."""
 MAX_KEPT_BYTES: Final = 2**24
 """...unless they are larger than this."""
-ENDED: Final = "the executor ended while it ran this call"
 NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))
 """The result of a function that does not exist. The original Cloudburst sends it without a text."""
 
@@ -223,6 +223,7 @@ class Answers:
         entry: int,
         reason: str = ENDED,
         cause: cb.RemoteError.Cause = cb.RemoteError.EXECUTOR_DIED,
+        traceback: str = "",
     ) -> None:
         """Send an error for a call that this executor's process could not finish.
 
@@ -231,19 +232,24 @@ class Answers:
         """
         self._history.result(to, "the previous process did not finish this call: {}", reason)
         if not to.is_stored and not to.speculative:
-            error = failure(reason, cause=cause)
+            error = failure(reason, cause=cause, traceback=traceback)
             if cause != cb.RemoteError.NOT_STARTED:
                 self.keep(to, error)
             self.error(to, error, entry)
         else:
-            self._store_fallback(to, reason, entry, cause)
+            self._store_fallback(to, reason, entry, cause, traceback)
 
     def _store_fallback(
-        self, to: Destination, reason: str, entry: int, cause: cb.RemoteError.Cause = cb.RemoteError.RAISED
+        self,
+        to: Destination,
+        reason: str,
+        entry: int,
+        cause: cb.RemoteError.Cause = cb.RemoteError.RAISED,
+        traceback: str = "",
     ) -> None:
         """Store an error that does not replace a result."""
         try:
-            for key, lattice in fallback_errors(to, reason, cause=cause).items():
+            for key, lattice in fallback_errors(to, reason, cause=cause, traceback=traceback).items():
                 self._put(to, key, lattice, entry)
         except KvsError as error:
             self._lose(to, error)

@@ -22,7 +22,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 SUFFIX = ".memory"
-"""Of the file of each executor: the process's id and start time, and the reason if memory ran out."""
+"""Of the file of each executor: the process's id and start time, and then why it ended
+(`previous_process.py`)."""
 LONGEST_PAUSE_S, SHORTEST_PAUSE_S = 0.25, 0.01
 FASTEST_GROWTH = 10 * 2**30
 """Bytes that functions fill in a second at most. The pause between two looks follows from it."""
@@ -49,7 +50,7 @@ class Room(NamedTuple):
 
 
 def register(path: os.PathLike[str]) -> str:
-    """Put this process under guard. Returns the reason if its predecessor ended because memory ran out."""
+    """Put this process under guard. Returns what the file says about the end of the previous process."""
     reason = ""
     with suppress(OSError), open(path) as file:
         reason = file.read().partition("\n")[2]

@@ -40,7 +40,6 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.run_log import NOT_STARTED, RETURNED
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor.io.answers import ENDED
 from ray_sched.executor.parts import Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.running import RunningFunction, RunningFunctions
@@ -127,12 +126,7 @@ class RunThread:
             self._reports.ended(self._parts.received.previous)
         runs, saved = self._parts.runner.runs, saved_runs.take(self._parts.runs_path)
         runs.restore(saved)
-        not_begun, died = self._parts.journal.not_begun(), (ENDED, cb.RemoteError.EXECUTOR_DIED)
-        if self._parts.why_previous_ended:
-            logger.warning(
-                "the previous process of this executor was killed: %s", self._parts.why_previous_ended
-            )
-            died = self._parts.why_previous_ended, cb.RemoteError.OUT_OF_MEMORY
+        not_begun, died = self._parts.journal.not_begun(), self._parts.previous_end
         done = self._parts.held.previous
         for id, (caller, value) in done.items():
             self._parts.answers.result(
@@ -143,11 +137,13 @@ class RunThread:
                 self._parts.journal.remove(entry)
                 continue
             self.counts["recovered"] += 1
-            reason, cause = (NOT_STARTED, cb.RemoteError.NOT_STARTED) if entry in not_begun else died
-            self._parts.answers.executor_died(destination, entry, reason, cause)
+            reason, cause, stack = (
+                (NOT_STARTED, cb.RemoteError.NOT_STARTED, "") if entry in not_begun else died
+            )
+            self._parts.answers.executor_died(destination, entry, reason, cause, stack)
             if not saved:  # else that process has answered them, and this is in case the answers got lost
                 error = RETURNED if entry in not_begun else reason
-                runs.add(destination.call_id, "", "", time.time(), 0.0, (error, ""))
+                runs.add(destination.call_id, "", "", time.time(), 0.0, (error, stack))
                 if entry not in not_begun:
                     self._load.died.append(destination.call_id)
         self._reports.status()

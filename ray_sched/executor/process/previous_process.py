@@ -1,0 +1,80 @@
+"""Finds out why the previous process of an executor ended.
+
+Each executor has a file. The memory guard writes its reason there before it kills the process. After a fatal
+signal, Python's `faulthandler` writes the signal and the stack there. The next process reads the file.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+import re
+import threading
+import traceback
+from typing import Final, NamedTuple
+
+from ray_sched.executor.process import memory_guard
+from ray_sched.runtime.remote_errors import is_ours
+from ray_sched.wire import cloudburst_pb2 as cb
+
+logger = logging.getLogger(__name__)
+
+ENDED: Final = "the executor ended while it ran this call"
+SIGNALS: Final = {
+    "Segmentation": "SIGSEGV",
+    "Aborted": "SIGABRT",
+    "Bus": "SIGBUS",
+    "Illegal": "SIGILL",
+    "Floating": "SIGFPE",
+}
+"""By the first word of the description that `faulthandler` writes."""
+_FATAL: Final = re.compile(r"Fatal Python error: ((\w+).*)")
+_FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+class ProcessEnd(NamedTuple):
+    """The error for the calls that a process ran when it ended."""
+
+    reason: str = ENDED
+    cause: cb.RemoteError.Cause = cb.RemoteError.EXECUTOR_DIED
+    traceback: str = ""
+
+
+def take_over(path: os.PathLike[str]) -> ProcessEnd:
+    """Return how the previous process ended, and record the end of this process in the same file."""
+    end = _parsed(memory_guard.register(path))
+    if end.reason != ENDED:
+        logger.warning("the previous process of this executor was killed: %s", end.traceback or end.reason)
+    faulthandler.enable(os.open(path, os.O_WRONLY | os.O_APPEND), all_threads=False)
+    # The crash of a forked process is not the end of the executor. So it goes to the standard error.
+    os.register_at_fork(after_in_child=lambda: faulthandler.enable(2, all_threads=False))
+    return end
+
+
+def _parsed(text: str) -> ProcessEnd:
+    if not text:
+        return ProcessEnd()
+    fatal = _FATAL.match(text)
+    if fatal is None:
+        return ProcessEnd(text, cb.RemoteError.OUT_OF_MEMORY)
+    signal = f"{SIGNALS.get(fatal[2], 'a signal')} ({fatal[1]})"
+    frames = [
+        traceback.FrameSummary(_unescaped(file), int(line), _unescaped(function))
+        for file, line, function in reversed(_FRAME.findall(text))
+    ]
+    while frames and (
+        frames[0].filename == threading.__file__ or is_ours(frames[0].filename, frames[0].name)
+    ):
+        del frames[0]
+    stack = "".join(traceback.format_list(frames))
+    return ProcessEnd(
+        f"{ENDED}: {signal}", traceback=f"Traceback (most recent call last):\n{stack}{signal}\n"
+    )
+
+
+def _unescaped(name: str) -> str:
+    """Undo the escapes of `faulthandler`, which writes ASCII only."""
+    return re.sub(
+        r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})", lambda code: chr(int(code[1][1:], 16)), name
+    )
