@@ -4,14 +4,17 @@ results."""
 from __future__ import annotations
 
 import copy
+import enum
 import inspect
 import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NoReturn
+from types import UnionType
+from typing import Any, Final, NamedTuple, NoReturn
 
+from ray_sched.client import branches
 from ray_sched.code.captured import HasFunction
 from ray_sched.errors import InvalidDagError
 from ray_sched.pickling import by_value
@@ -20,6 +23,7 @@ MOST_ALONE: Final = 20
 """Calls of a DAG in which each has a function of its own."""
 MOST_PARALLEL: Final = 100
 """Functions that run at the same time."""
+_ADVICE: Final = "make this test in a remote function"
 
 Template = tuple[str, Any]
 """How to make an argument: its kind (value, input, step, list, tuple or dict), and what that needs."""
@@ -55,6 +59,16 @@ class _Input(_Placeholder):
     """An argument of the DAG."""
 
 
+class Assumption(NamedTuple):
+    """A test that was false for a placeholder. The DAG has only that branch."""
+
+    test: str
+    """What was compared: "is" an object, "isinstance" of classes, or "type" by its name."""
+    operand: Any
+    message: str
+    """The error if the test is true for the real value."""
+
+
 @dataclass
 class TracedCall:
     """A call that a DAG makes."""
@@ -68,6 +82,10 @@ class TracedCall:
     """The positions of the DAG's arguments that it needs, in the order in which it gets them."""
     steps: list[int] = field(default_factory=list)
     """The numbers of the calls whose results it needs."""
+    before: list[tuple[Template, Assumption]] = field(default_factory=list)
+    """What it checks of the DAG's arguments before it runs."""
+    after: list[Assumption] = field(default_factory=list)
+    """What it checks of its own result."""
 
     @property
     def kind(self) -> str | None:
@@ -79,6 +97,39 @@ class Trace:
 
     def __init__(self) -> None:
         self.calls: list[TracedCall] = []
+        self._about_inputs: list[tuple[_Input, Assumption]] = []
+
+    def on_is(self, value: Any, other: Any, place: str) -> None:
+        if not isinstance(value, _Placeholder) or isinstance(other, _Placeholder):
+            return
+        if other is branches.UNKNOWN:
+            self.on_other(value, place)
+        elif other is None or other is ... or isinstance(other, (bool, enum.Enum, type)):
+            self._assume(value, "is", other, f"is {other!r}", place)
+        elif isinstance(value, _Input):  # the executor has a copy of it, so only the type can be compared
+            kind = type(other).__qualname__
+            self._assume(value, "type", kind, f"may be the {kind} that it is compared with", place)
+
+    def on_isinstance(self, value: Any, classes: Any, place: str) -> None:
+        if not isinstance(value, _Placeholder):
+            return
+        # A placeholder is an instance of some abstract classes, such as Iterable.
+        if not _are_classes(classes) or isinstance(value, classes):
+            self.on_other(value, place)
+        self._assume(value, "isinstance", classes, f"is an instance of {classes!r}", place)
+
+    def on_other(self, value: Any, place: str) -> None:
+        if isinstance(value, _Placeholder):
+            raise InvalidDagError(f"{value.name} is not known yet in {place}: {_ADVICE}")
+
+    def _assume(self, value: _Placeholder, test: str, operand: Any, what: str, place: str) -> None:
+        message = f"{value.name} {what}, but the DAG has only the other branch of {place}: {_ADVICE}"
+        assumption = Assumption(test, operand, message)
+        if isinstance(value, _Input):
+            if all(known.message != message for _, known in self._about_inputs):
+                self._about_inputs.append((value, assumption))
+        elif assumption not in self.calls[value.number].after:
+            self.calls[value.number].after.append(assumption)
 
     def add(self, function: HasFunction, args: Any, keywords: Mapping[str, Any]) -> Step:
         """Add a call, and return the placeholder of its result."""
@@ -100,12 +151,23 @@ class Trace:
         """Make sure that the last call returns the DAG's result, and that it comes after all others."""
         if not self.calls:
             raise InvalidDagError("the function calls no remote function: make those with client.function")
+        for call in self.calls:
+            if not call.steps:  # all other calls come after one of these
+                call.before = [
+                    (_template(value, call), assumption) for value, assumption in self._about_inputs
+                ]
         used = {number for call in self.calls for number in call.steps}
         unused = set(range(len(self.calls))) - used
         if isinstance(result, Step) and unused == {result.number}:
             return
         last = self.calls[self._add(None, "result", [result], {}).number]
         last.steps += sorted(unused - set(last.steps))
+
+
+def _are_classes(classes: Any) -> bool:
+    return (
+        all(map(_are_classes, classes)) if type(classes) is tuple else isinstance(classes, (type, UnionType))
+    )
 
 
 def _template(argument: Any, call: TracedCall) -> Template:
@@ -142,7 +204,8 @@ def trace(function: Callable[..., Any], signature: inspect.Signature) -> list[Tr
     inputs = [_Input(number, f"the argument {name}") for number, name in enumerate(signature.parameters)]
     _thread.trace = trace
     try:
-        result = function(*inputs)
+        with branches.watching(trace):
+            result = function(*inputs)
     finally:
         _thread.trace = None
     trace.end_with(result)
@@ -185,12 +248,14 @@ def step_function(
     DAG's.
     """
     # All of this consists of tuples, so that executors need not make copies of it (`fresh_functions.py`).
-    made = []
+    made: list[tuple[Any, ...]] = []
     for number, call in calls.items():
         remote = call.function
         function = None if remote is None else remote.function
         needs_library = remote is not None and not remote.is_plain
+        made += [_check_step(number, template, assumption) for template, assumption in call.before]
         made.append((number, function, needs_library, tuple(call.args), tuple(call.keywords.items())))
+        made += [_check_step(number, ("step", number), assumption) for assumption in call.after]
     steps = tuple(made)
     inputs = tuple(inputs_of(calls.values())) if gets_inputs else ()
     returned = tuple(results_for)
@@ -200,6 +265,26 @@ def step_function(
         uses.update(("input", position) for position in call.inputs)
     used_again = frozenset(template for template, number in uses.items() if number > 1)
     return _made_step((steps, inputs, used_again, returned))
+
+
+def _check_step(number: int, template: Template, assumption: Assumption) -> tuple[Any, ...]:
+    return number, _made_check(tuple(assumption)), False, (template,), ()
+
+
+def _made_check(assumption: tuple[Any, ...]) -> Any:
+    """Return a function that returns its argument, or raises ValueError if the assumption is wrong for it."""
+    test, operand, message = assumption
+
+    def ray_sched_check(value: Any) -> Any:
+        if test == "isinstance":
+            is_true = isinstance(value, operand)
+        else:
+            is_true = value is operand if test == "is" else type(value).__qualname__ == operand
+        if is_true:
+            raise ValueError(message)
+        return value
+
+    return by_value(ray_sched_check, _made_check, assumption)
 
 
 def _made_step(content: tuple[Any, ...]) -> Any:

@@ -1,0 +1,201 @@
+"""Finds the tests in a DAG's function that a placeholder cannot see: `y is None`, `isinstance`, `type`.
+
+Python calls no method of an object for these. So this module follows the byte code while the function runs,
+as a debugger does, and keeps a copy of the top of Python's stack. It knows the values of variables,
+attributes, items of lists and dictionaries, and results of Python functions.
+
+A placeholder is never None, and is no instance of the program's classes. The DAG takes that branch, and its
+executors check that the real value would have taken it, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import inspect
+import os
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+from types import CodeType, FrameType, MemberDescriptorType
+from typing import Any, Final, Protocol
+
+import ray_sched
+
+_OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
+UNKNOWN: Final[Any] = object()
+"""Stands for a value that this module cannot know."""
+_DEPTH: Final = 8
+"""So many values of the stack are kept."""
+_CALLS: Final = ("CALL", "CALL_FUNCTION", "CALL_METHOD")
+_NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES")
+"""The instructions with these prefixes push no value."""
+
+
+class Tests(Protocol):
+    """Gets the tests that the function makes, whatever their operands are. `place` names the line."""
+
+    def on_is(self, value: Any, other: Any, place: str) -> None: ...
+    def on_isinstance(self, value: Any, classes: Any, place: str) -> None: ...
+    def on_other(self, value: Any, place: str) -> None: ...
+
+
+@contextlib.contextmanager
+def watching(tests: Tests) -> Iterator[None]:
+    """Report the tests in the functions that this thread calls, except those of Python and this package."""
+    before = sys.gettrace()
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 reports instructions only after this
+    sys.settrace(_Watcher(tests).on_call)
+    try:
+        yield
+    finally:
+        sys.settrace(before)
+
+
+class _Watcher:
+    def __init__(self, tests: Tests) -> None:
+        self.tests = tests
+        self.stacks: dict[FrameType, _Stack] = {}
+
+    def on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if not frame.f_code.co_filename.startswith(_OURS) and package not in sys.stdlib_module_names:
+            self.stacks[frame] = _Stack(frame, self.tests)
+            frame.f_trace = self.on_event  # Python 3.13 needs it before the next line
+            frame.f_trace_opcodes = True
+        elif frame.f_back not in self.stacks:
+            return None
+        frame.f_trace_lines = False
+        return self.on_event
+
+    def on_event(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "opcode" and frame in self.stacks:
+            self.stacks[frame].step()
+        elif event == "return":
+            self.stacks.pop(frame, None)
+            if frame.f_back in self.stacks:
+                self.stacks[frame.f_back].on_return(argument)
+        return self.on_event
+
+
+@lru_cache(maxsize=1000)
+def _instructions(code: CodeType) -> dict[int, dis.Instruction]:
+    """Return the instructions by offset. The prefix of a long instruction stands for that instruction."""
+    found: dict[int, dis.Instruction] = {}
+    for each in reversed([*dis.get_instructions(code)]):
+        found[each.offset] = found[each.offset + 2] if each.opname == "EXTENDED_ARG" else each
+    return found
+
+
+class _Stack:
+    """The top of the stack of one frame."""
+
+    def __init__(self, frame: FrameType, tests: Tests) -> None:
+        self._frame = frame
+        self._tests = tests
+        self._instructions = _instructions(frame.f_code)
+        self._values: list[Any] = [UNKNOWN] * _DEPTH
+        self._latest: dis.Instruction | None = None
+
+    def on_return(self, result: Any) -> None:
+        """Note the result of a Python function that the latest instruction has called."""
+        if self._latest is not None and self._latest.opname.startswith(
+            ("CALL", "LOAD_ATTR", "BINARY_SUBSCR")
+        ):
+            self._values[-1] = result
+
+    def step(self) -> None:
+        """Follow the instruction that the frame runs next."""
+        instruction = self._instructions.get(self._frame.f_lasti)
+        if instruction is None or instruction is self._latest or instruction.opname == "PRECALL":
+            return
+        if self._latest is not None and self._latest.opname == "STORE_FAST_LOAD_FAST":  # known only now
+            self._values[-1] = self._variable(self._latest.argval[1])
+        self._latest = instruction
+        self._report(instruction)
+        results = self._results(instruction)
+        if instruction.opname == "CALL":  # Python 3.11 counts the arguments for PRECALL
+            growth = -instruction.argval - 1
+        else:
+            growth = dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
+        values = self._values
+        # Python pushes an empty slot before or after a function. Here both have the function.
+        values = values + [results[0] if results else UNKNOWN] * growth if growth >= 0 else values[:growth]
+        values = [UNKNOWN] * _DEPTH + values
+        values[len(values) - len(results) :] = results
+        self._values = values[-_DEPTH:]
+
+    def _report(self, instruction: dis.Instruction) -> None:
+        name, (*_, third, second, top) = instruction.opname, self._values
+        place = f"line {self._frame.f_lineno} of {self._frame.f_code.co_filename}"
+        if name.endswith("_NONE"):
+            self._tests.on_is(top, None, place)
+        elif name == "IS_OP":
+            self._tests.on_is(second, top, place)
+            self._tests.on_is(top, second, place)
+        elif name in _CALLS and instruction.arg == 2 and third is isinstance:
+            self._tests.on_isinstance(second, top, place)
+        elif name == "MATCH_CLASS":
+            self._tests.on_isinstance(third, second, place)
+        elif (
+            name in ("MATCH_SEQUENCE", "MATCH_MAPPING")
+            or (name in _CALLS and instruction.arg == 1 and (second is type or second is callable))
+            or (name == "LOAD_ATTR" and instruction.argval == "__class__")
+        ):
+            self._tests.on_other(top, place)
+
+    def _results(self, instruction: dis.Instruction) -> list[Any]:
+        """Return the values that an instruction leaves on top of the stack."""
+        name, argument, values = instruction.opname, instruction.argval, self._values
+        if name == "LOAD_CONST":
+            return [argument]
+        if name.startswith("LOAD_FAST") or name in ("LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME"):
+            return [*map(self._variable, argument if type(argument) is tuple else [argument])]
+        if name in ("DUP_TOP", "PUSH_NULL"):
+            return [values[-1]]
+        if name == "COPY" and argument <= _DEPTH:
+            return [values[-argument]]
+        if name == "BUILD_TUPLE" and 0 < argument <= _DEPTH:
+            return [tuple(values[-argument:])]
+        if name in ("LOAD_ATTR", "LOAD_METHOD"):
+            return [_attribute(values[-1], argument)]
+        if name == "BINARY_SUBSCR":
+            return [_item(values[-2], values[-1])]
+        if name in _CALLS and argument in (1, 2) and type(values[-argument - 1]) is _Get:
+            return [_item(values[-argument - 1].dictionary, values[-argument])]
+        if name == "BINARY_OR" or (name == "BINARY_OP" and instruction.argrepr == "|"):  # as in `int | None`
+            return [(values[-2], type(None) if values[-1] is None else values[-1])]
+        return [] if name.startswith(_NO_RESULT) else [UNKNOWN]
+
+    def _variable(self, name: str) -> Any:
+        frame = self._frame
+        for variables in (frame.f_locals, frame.f_globals, frame.f_builtins):
+            if name in variables:
+                return variables[name]
+        return UNKNOWN
+
+
+class _Get:
+    """Stands for the method `get` of a dictionary."""
+
+    def __init__(self, dictionary: dict[Any, Any]) -> None:
+        self.dictionary = dictionary
+
+
+def _attribute(owner: Any, name: str) -> Any:
+    """Return an attribute, without running code of the program."""
+    if type(owner) is dict and name == "get":
+        return _Get(owner)
+    found = inspect.getattr_static(owner, name, UNKNOWN)
+    if type(found) is MemberDescriptorType or type(found).__name__ == "_tuplegetter":
+        with contextlib.suppress(AttributeError, TypeError):
+            return found.__get__(owner)
+    return found
+
+
+def _item(container: Any, key: Any) -> Any:
+    """Return an item, without running code of the program."""
+    if type(container) in (list, tuple, dict) and type(key) in (int, str):
+        with contextlib.suppress(LookupError, TypeError):
+            return container[key]
+    return UNKNOWN
