@@ -83,6 +83,8 @@ def dumps_by_name(
 
 class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
+        if self.proto >= 5 and _is_read_only_array(obj):
+            return obj.copy("K").__reduce_ex__(self.proto)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
         if obj is CloudburstReference or not isinstance(obj, (type, FunctionType)):
             return NotImplemented
@@ -144,6 +146,11 @@ def _within(module: ModuleType, reduced: Any) -> Any:
     """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
     return make, (code, _Globals(module), *others), (attributes, {**state, "__globals__": {}}), *rest
+
+
+def _is_read_only_array(obj: Any) -> bool:
+    """Protocol 5, which large values use, would keep an array read-only. Other protocols make it writable."""
+    return type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable
 
 
 def other_python(what: str) -> OtherPythonError:

@@ -271,3 +271,13 @@ def test_an_error_while_unpickling_is_not_taken_for_raw_bytes(body: bytes, error
     with pytest.raises(BadMessageError, match=error.__name__) as raised:
         from_value(to_value(Unloadable(body, size), shares=True))
     assert type(raised.value.__cause__) is error
+
+
+@pytest.mark.parametrize("sizes", [[10], [100_000], [10, 100_000]])
+def test_a_read_only_array_arrives_writable_whatever_its_size(sizes: list[int]) -> None:
+    arrays = [np.frombuffer(bytes(size), "u1").reshape(2, -1).T for size in sizes]
+    first, again = from_value(to_value((arrays, arrays[0]), shares=True))
+    assert again is first[0]
+    for array, sent in zip(first, arrays, strict=True):
+        array.fill(1)
+        assert array.flags.f_contiguous and array.all() and not sent.any()
