@@ -197,6 +197,11 @@ def _own_path() -> Iterator[str]:
 def _pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
     buffer, digest = io.BytesIO(), hashlib.sha256()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        # Two scripts are two programs, also if they have the same modules.
+        archive.comment = os.fsencode(
+            os.path.basename(getattr(sys.modules["__main__"], "__file__", None) or "")
+        )
+        digest.update(archive.comment)
         for name, content in [
             (MANIFEST, json.dumps(manifest._asdict()).encode()),
             *((name, files[name].read_bytes()) for name in sorted(files)),

@@ -2,7 +2,7 @@
 packages.
 
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
-time, and so does the working directory. Only functions of one program run at the same time (see
+time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
 `running.py`).
 """
 
@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 from ray_sched import reference
 from ray_sched.code import sources
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.serialization import own_modules, unpickling
 from ray_sched.serialization.values import loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -41,6 +42,7 @@ class LoadedProgram:
         self.files = files
         self.folder = folder
         """Where the files are unpacked."""
+        self.settings = ProgramSettings()
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
         self.modules: dict[str, ModuleType] = {}
@@ -70,6 +72,8 @@ class LoadedPrograms:
         """Those of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that have the names of the current program's."""
+        self._settings = self._without_program = ProgramSettings()
+        """The settings that the process has now."""
         self._home = os.getcwd()
         self._path = sys.path.copy()
         sys.meta_path.insert(0, self)  # type: ignore[arg-type]
@@ -123,11 +127,15 @@ class LoadedPrograms:
         """
         if program is not self.current:  # no system call for each call
             self.before_change()
+            self._settings.save()
             self._switch(program)
             try:
                 os.chdir(self._home if program is None else program.manifest.folder or self._home)
             except OSError:  # this machine does not have the program's folder
                 os.chdir(self._home)
+            self._settings = self._without_program if program is None else program.settings
+            self._settings.restore()
+        self._settings.restore_in_context()
         if variables and program is not None:
             for name, value in variables.items():
                 if program.variables.get(name) != value:

@@ -20,6 +20,7 @@ from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.core.executing.events import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.io.outbox import Outbox
+from ray_sched.executor.process.process_settings import set_callers_log_level
 from ray_sched.runtime import nesting
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -112,7 +113,7 @@ class Prints:
         """Log from the same level on as the caller's program."""
         if level != self._level and level and self._level:
             self._level = level
-            logging.root.setLevel(level)
+            set_callers_log_level(level)
 
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""

@@ -1,1 +1,1 @@
-"""An executor's process: its memory and its children."""
+"""An executor's process: its memory, its settings, its children and its end."""
