@@ -28,6 +28,7 @@ UNKNOWN: Final[Any] = object()
 _DEPTH: Final = 8
 """So many values of the stack are kept."""
 _CALLS: Final = ("CALL", "CALL_FUNCTION", "CALL_METHOD")
+_TESTING_NAMES: Final = frozenset(("isinstance", "type", "callable", "__class__"))
 _NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES")
 """The instructions with these prefixes push no value."""
 
@@ -35,6 +36,7 @@ _NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES")
 class Tests(Protocol):
     """Gets the tests that the function makes, whatever their operands are. `place` names the line."""
 
+    def has_placeholder(self, value: Any) -> bool: ...
     def on_is(self, value: Any, other: Any, place: str) -> None: ...
     def on_isinstance(self, value: Any, classes: Any, place: str) -> None: ...
     def on_other(self, value: Any, place: str) -> None: ...
@@ -58,8 +60,7 @@ class _Watcher:
         self.stacks: dict[FrameType, _Stack] = {}
 
     def on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if not frame.f_code.co_filename.startswith(_OURS) and package not in sys.stdlib_module_names:
+        if self._is_followed(frame):
             self.stacks[frame] = _Stack(frame, self.tests)
             frame.f_trace = self.on_event  # Python 3.13 needs it before the next line
             frame.f_trace_opcodes = True
@@ -67,6 +68,14 @@ class _Watcher:
             return None
         frame.f_trace_lines = False
         return self.on_event
+
+    def _is_followed(self, frame: FrameType) -> bool:
+        """Following is slow. So it is done only for code with tests, and in an installed package only for
+        functions that get a placeholder."""
+        file, package = frame.f_code.co_filename, str(frame.f_globals.get("__name__")).partition(".")[0]
+        if file.startswith(_OURS) or package in sys.stdlib_module_names or not _has_tests(frame.f_code):
+            return False
+        return "-packages" not in file or any(map(self.tests.has_placeholder, frame.f_locals.values()))
 
     def on_event(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "opcode" and frame in self.stacks:
@@ -76,6 +85,14 @@ class _Watcher:
             if frame.f_back in self.stacks:
                 self.stacks[frame.f_back].on_return(argument)
         return self.on_event
+
+
+@lru_cache(maxsize=10_000)
+def _has_tests(code: CodeType) -> bool:
+    names = {dis.opname[opcode] for opcode in code.co_code[::2]}
+    return not _TESTING_NAMES.isdisjoint(code.co_names) or any(
+        name == "IS_OP" or name.startswith("MATCH_") or name.endswith("_NONE") for name in names
+    )
 
 
 @lru_cache(maxsize=1000)

@@ -59,6 +59,10 @@ class _Input(_Placeholder):
     """An argument of the DAG."""
 
 
+_PLACEHOLDERS: Final = (Step, _Input)
+"""Compared with `type`, because `isinstance` would make a lazy object of the program load itself."""
+
+
 class Assumption(NamedTuple):
     """A test that was false for a placeholder. The DAG has only that branch."""
 
@@ -99,8 +103,14 @@ class Trace:
         self.calls: list[TracedCall] = []
         self._about_inputs: list[tuple[_Input, Assumption]] = []
 
+    def has_placeholder(self, value: Any) -> bool:
+        """Return whether a value is a placeholder, or a list, tuple or dictionary with one among its first
+        items."""
+        items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+        return any(type(item) in _PLACEHOLDERS for item in itertools.islice(items, 100))
+
     def on_is(self, value: Any, other: Any, place: str) -> None:
-        if not isinstance(value, _Placeholder) or isinstance(other, _Placeholder):
+        if type(value) not in _PLACEHOLDERS or type(other) in _PLACEHOLDERS:
             return
         if other is branches.UNKNOWN:
             self.on_other(value, place)
@@ -111,7 +121,7 @@ class Trace:
             self._assume(value, "type", kind, f"may be the {kind} that it is compared with", place)
 
     def on_isinstance(self, value: Any, classes: Any, place: str) -> None:
-        if not isinstance(value, _Placeholder):
+        if type(value) not in _PLACEHOLDERS:
             return
         # A placeholder is an instance of some abstract classes, such as Iterable.
         if not _are_classes(classes) or isinstance(value, classes):
@@ -119,7 +129,7 @@ class Trace:
         self._assume(value, "isinstance", classes, f"is an instance of {classes!r}", place)
 
     def on_other(self, value: Any, place: str) -> None:
-        if isinstance(value, _Placeholder):
+        if type(value) in _PLACEHOLDERS:
             raise InvalidDagError(f"{value.name} is not known yet in {place}: {_ADVICE}")
 
     def _assume(self, value: _Placeholder, test: str, operand: Any, what: str, place: str) -> None:

@@ -90,6 +90,12 @@ def test_other_tests_are_refused(test: Callable[[Any], Any]) -> None:
     assert sys.gettrace() is before
 
 
+def test_a_dag_in_an_installed_package_is_checked_too() -> None:
+    dag = eval(compile("lambda y: same(y is None)", "/lib/site-packages/dags.py", "eval"))
+    with pytest.raises(ValueError, match="the argument y is None"):
+        run(dag, None)
+
+
 def test_a_variable_may_be_none_until_it_has_a_result() -> None:
     def dag(x: Any) -> Any:
         total = None
