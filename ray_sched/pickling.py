@@ -13,10 +13,10 @@ import io
 import pathlib
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import cloudpickle
@@ -26,7 +26,10 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
+References = Mapping[int, tuple[str, str]]
+"""By id: the objects that are variables of the program's modules, each with its module and name."""
 _CLOUDPICKLE: Final = cloudpickle.Pickler.__module__
+_CACHED: Final = type(functools.cache(len))
 _WRAPPED: Final = ("", ".__wrapped__", ".function")
 """Where a decorated function is, below its own name."""
 
@@ -35,6 +38,9 @@ executors_python: str | None = None
 of the last group to which this process has connected."""
 made_by: Final[WeakKeyDictionary[Any, tuple[Callable[..., Any], Any]]] = WeakKeyDictionary()
 """How to make some functions of this package: a function, and its argument."""
+variables_for: Callable[[tuple[Any, ...]], tuple[bytes, References]] | None = None
+"""Returns the variables that an argument's functions, classes and modules use: as the start of a pickle that
+sets them, and as references. `code/variables.py` provides it."""
 
 
 def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any) -> Callable[..., Any]:
@@ -61,7 +67,20 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
         except Exception:
             if not own_modules.tops():
                 raise
-    return dumps_by_name(obj, protocol, on_buffer)[0]
+    body, code = dumps_by_name(obj, protocol, on_buffer, is_argument=by_name)
+    return variables_for(code)[0] + body if code and by_name and variables_for else body
+
+
+def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:
+    """Return bytes to put before a pickle, so that loading it calls a function first.
+
+    A process that has not imported the function's module, such as an original executor, calls `len` instead.
+    The opcodes are written here, because a pickler would use the memo of the pickle that follows.
+    """
+    module = f"csys\nmodules.get\n(V{function.__module__}\ntR"  # sys.modules.get(module)
+    found = f"cbuiltins\ngetattr\n({module}V{function.__name__}\ncbuiltins\nlen\ntR"
+    given = pickle.BINBYTES + len(argument).to_bytes(4, "little") + argument
+    return pickle.PROTO + b"\x04" + found.encode() + given + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
 
 
 def dumps_with_code(obj: Any, protocol: int, on_buffer: OnBuffer | None = None) -> bytes:
@@ -72,13 +91,76 @@ def dumps_with_code(obj: Any, protocol: int, on_buffer: OnBuffer | None = None) 
 
 
 def dumps_by_name(
-    obj: Any, protocol: int, on_buffer: OnBuffer | None = None, file: Any = None
-) -> tuple[bytes, bool]:
-    """Return an object's pickle, and whether it needs the program's modules. `file` is like a `BytesIO`."""
+    obj: Any,
+    protocol: int,
+    on_buffer: OnBuffer | None = None,
+    file: Any = None,
+    references: References | None = None,
+    is_argument: bool = False,
+) -> tuple[bytes, tuple[Any, ...]]:
+    """Return an object's pickle, and the program's functions, classes and modules in it.
+
+    There are none if the pickle does not need the program's modules. `file` is like a `BytesIO`.
+    """
     file = file or io.BytesIO()
     pickler = _ByName(file, protocol, on_buffer)
+    pickler.references, pickler.code, pickler.is_argument = references or {}, [], is_argument
     pickler.dump(obj)
-    return file.getvalue(), pickler.needs_modules
+    return file.getvalue(), tuple(pickler.code) if pickler.needs_modules else ()
+
+
+def home_of(obj: Any) -> tuple[str, str] | None:
+    """Return the program's module in which executors find a function or class, and its path there."""
+    name, path = getattr(obj, "__module__", None), getattr(obj, "__qualname__", None)
+    if isinstance(name, str) and isinstance(path, str) and name != "__main__" and own_modules.is_own(name):
+        for wrapped in _WRAPPED:
+            if (module := sys.modules.get(name)) and _find(module, path + wrapped) is obj:
+                return name, path + wrapped
+    return None
+
+
+class Variable(NamedTuple):
+    """Stands for a variable of a module. Its pickle loads as the value that the variable has there."""
+
+    module: str
+    name: str
+
+    def __reduce__(self) -> Any:
+        return getattr, (_Call(importlib.import_module, self.module), self.name)
+
+
+class _Call:
+    """Its pickle loads as the result of a call. Original executors can load it, too."""
+
+    def __init__(self, function: Callable[[Any], Any], argument: Any) -> None:
+        self._reduced = function, (argument,)
+
+    def __reduce__(self) -> Any:
+        return self._reduced
+
+
+def installed_variable(value: Any) -> Variable | None:
+    """Return the public variable of an installed package that has this object, such as Django's settings."""
+    module = type(value).__module__
+    if module == "builtins" or not isinstance(module, str) or issubclass(type(value), type):
+        return None
+    package = module.partition(".")[0]
+    if package == "ray_sched" or own_modules.is_own(package):
+        return None
+    found = _public_objects(package, len(sys.modules)).get(id(value))
+    return found if found and getattr(sys.modules.get(found.module), found.name, None) is value else None
+
+
+@functools.lru_cache(maxsize=100)
+def _public_objects(package: str, module_count: int) -> dict[int, Variable]:
+    """Return the public variables of a package by the ids of their values. The shortest name counts."""
+    names = [name for name in [*sys.modules] if name.partition(".")[0] == package and "._" not in name]
+    return {
+        id(value): Variable(name, variable)
+        for name in sorted(names, key=lambda name: (len(name), name), reverse=True)
+        for variable, value in [*getattr(sys.modules.get(name), "__dict__", {}).items()]
+        if not variable.startswith("_")
+    }
 
 
 class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
@@ -86,13 +168,42 @@ class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
         if self.proto >= 5 and _is_read_only_array(obj):
             return obj.copy("K").__reduce_ex__(self.proto)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
-        if obj is CloudburstReference or not isinstance(obj, (type, FunctionType)):
+        if obj is CloudburstReference:
             return NotImplemented
-        return super().reducer_override(obj)
+        if type(obj) is ModuleType:
+            make, (name, *variables) = self.dispatch_table[ModuleType](obj)
+            return make, (name, *map(self._imported, variables))
+        if not isinstance(obj, (type, FunctionType)):
+            return NotImplemented
+        reduced = super().reducer_override(obj)
+        if reduced is NotImplemented or len(reduced) < 3:
+            return reduced
+        make, arguments, (attributes, state), *rest = reduced
+        if type(obj) is not FunctionType:
+            if make.__name__ == "_make_skeleton_class" and obj.__qualname__ != obj.__name__:
+                arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
+            return make, arguments, (self._imported(attributes), state), *rest
+        state = {
+            **state,
+            "__globals__": self._imported(state["__globals__"]),
+            "__defaults__": obj.__defaults__ and tuple(map(self._stand_in, obj.__defaults__)),
+            "__kwdefaults__": obj.__kwdefaults__ and self._imported(obj.__kwdefaults__),
+        }
+        return make, arguments, (attributes, state), *rest
+
+    def _imported(self, variables: dict[str, Any]) -> dict[str, Any]:
+        return {name: self._stand_in(value) for name, value in variables.items()}
+
+    def _stand_in(self, value: Any) -> Any:
+        """Return what to pickle for the value of a variable."""
+        return installed_variable(value) or value
 
 
 class _ByName(_WithCode):
     needs_modules = False
+    references: References
+    code: list[Any]
+    is_argument: bool
 
     def reducer_override(self, obj: Any) -> Any:
         if executors_python and type(obj) is FunctionType and obj in made_by:
@@ -103,22 +214,37 @@ class _ByName(_WithCode):
         name = getattr(obj, "__name__" if type(obj) is ModuleType else "__module__", None)
         if name == _CLOUDPICKLE and type(obj) is FunctionType:  # every function needs some of these
             return NotImplemented
-        if not isinstance(name, str) or name == "__main__" or not own_modules.is_own(name):
+        if not isinstance(name, str) or not own_modules.is_own(name):
+            return super().reducer_override(obj)
+        home = home_of(obj)
+        if isinstance(obj, (type, FunctionType, ModuleType)) or (home and type(obj) is _CACHED):
+            self.code.append(obj)
+        if (
+            self.is_argument
+            and variables_for
+            and type(obj) is FunctionType
+            and not home
+            and own_modules.tops()
+        ):
+            self.references = {**self.references, **variables_for((obj,))[1]}
+        if name == "__main__":
             return super().reducer_override(obj)
         self.needs_modules = True
         if type(obj) is ModuleType:
             return importlib.import_module, (name,)
-        path = getattr(obj, "__qualname__", None)
-        module = sys.modules.get(name)
-        if not isinstance(path, str) or module is None:
-            return super().reducer_override(obj)
-        for wrapped in _WRAPPED:
-            if _find(module, path + wrapped) is obj:
-                return (_named, (name, path + wrapped)) if wrapped else path
+        if home:
+            return home[1] if home[1] == obj.__qualname__ else (_named, home)
         reduced = super().reducer_override(obj)
-        if type(obj) is FunctionType and obj.__globals__ is vars(module):  # a closure or a lambda
+        module = sys.modules.get(name)
+        if type(obj) is FunctionType and module and obj.__globals__ is vars(module):  # a closure or a lambda
             return _within(module, reduced)
         return reduced
+
+    def _stand_in(self, value: Any) -> Any:
+        if id(value) not in self.references:
+            return super()._stand_in(value)
+        self.needs_modules = True
+        return Variable(*self.references[id(value)])
 
 
 def _find(module: ModuleType, path: str) -> Any:
@@ -132,20 +258,10 @@ def _named(module: str, path: str) -> Any:
     return attrgetter(path)(importlib.import_module(module))
 
 
-class _Globals:
-    """Stands for the variables of a module."""
-
-    def __init__(self, module: ModuleType) -> None:
-        self._module = module
-
-    def __reduce__(self) -> Any:
-        return vars, (self._module,)
-
-
 def _within(module: ModuleType, reduced: Any) -> Any:
     """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
-    return make, (code, _Globals(module), *others), (attributes, {**state, "__globals__": {}}), *rest
+    return make, (code, _Call(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
 
 
 def _is_read_only_array(obj: Any) -> bool:
@@ -179,7 +295,7 @@ def _reduce_cached(function: Any) -> Any:
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
 
 
-cloudpickle.CloudPickler.dispatch_table[type(functools.lru_cache(len))] = _reduce_cached
+cloudpickle.CloudPickler.dispatch_table[_CACHED] = _reduce_cached
 
 for _name in pathlib.__all__:  # Python 3.13 writes the name of a module that other versions do not have
     getattr(pathlib, _name).__module__ = "pathlib"

@@ -57,9 +57,9 @@ class _Registration:
         self._lock = threading.Lock()
 
     @property
-    def meaning(self) -> str:
+    def fingerprint(self) -> str:
         """The hash of what the registered DAG does; "" if its name says enough."""
-        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.meaning
+        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
 
     def register(self) -> None:
         """Register the DAG if that is due. Raises as `Client.register_dag` does."""
@@ -190,7 +190,7 @@ class RemoteDag(Generic[P, R]):
         }
         options = self._options
         if options.key is not None:
-            options = replace(options, meaning=registration.meaning)
+            options = replace(options, meaning=registration.fingerprint)
         return self._client.calls.call_dag(
             name,
             arguments,

@@ -215,7 +215,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return client.failed(qualified_name(self.function), error)
         options = self._options
         if options.key is not None and isinstance(self._name, Registration):
-            options = replace(options, meaning=self._name.meaning)
+            options = replace(options, meaning=self._name.fingerprint)
         return client.calls.call_function(
             name + suffix,
             args,

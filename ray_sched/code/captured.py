@@ -1,24 +1,45 @@
-"""What a function refers to: whether that has changed, and which variables of modules it uses.
+"""Finds everything that a function refers to: the program's functions, classes, modules and variables.
 
-Executors import the program's own modules from their source files. So variables that the program has set
-since, as in `settings.debug = True`, travel with the function.
+A pickler walks through the objects, so it finds a function wherever it is: in a bound method, a partial
+function, a list, or an attribute. The byte code of each function then says which global variables it reads.
+If code uses a module in another way than `module.name`, all variables of that module count.
 """
 
 from __future__ import annotations
 
-import dis
+import abc
+import functools
+import importlib.util
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from types import (
+    BuiltinFunctionType,
+    CellType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
+from typing import Any, Final, NamedTuple
 
+import cloudpickle
+
+from ray_sched import pickling
+from ray_sched.code.byte_code import Path, uses_of
+from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.own_modules import is_own
 
-_CONSTANTS: Final = (int, float, complex, str, bytes, type(None))
-_MISSING: Final = object()
-_IMPORT: Final = dis.opmap["IMPORT_NAME"]
+MISSING: Final = object()
+CONSTANTS: Final = frozenset((int, float, complex, bool, str, bytes, type(None), type(...), range))
+CACHED: Final[Any] = type(functools.cache(len))
+_CONTAINERS: Final = frozenset((tuple, frozenset, list, dict, set))
+_WHOLE: Final[Collection[Path]] = ((),)
+_ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
+"""The attributes in which descriptors, such as properties, keep their functions."""
 
 
 class HasFunction:
@@ -29,125 +50,311 @@ class HasFunction:
     has_options: Any
 
 
-class Captured:
-    """The global names and the variables that a function uses, itself and through other functions."""
+class Place(NamedTuple):
+    """Where executors find a variable after they have imported its module."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._used: list[tuple[Callable[[], Any], Any]] = []
-        """How to look a value up, and the value."""
-        self.variables: dict[tuple[str, str], Any] = {}
-        """By module and name: the values in the program's own modules, except for what these define."""
-        self.imports: set[str] = set()
-        """What the functions import when they run, among other names."""
-        self.is_constant = True
-        """Whether only another value for a name can change the function, but no change of an object."""
+    module: str
+    owner: str
+    """The path of a class or function in the module; "" for a variable of the module itself."""
+    name: str
+    """An attribute, or a part of a function: see `parts_of`."""
+
+    def __str__(self) -> str:
+        return f"{self.module}:{self.owner}/{self.name}" if self.owner else f"{self.module}:{self.name}"
+
+    @classmethod
+    def parse(cls, text: str) -> Place:
+        module, _, rest = text.partition(":")
+        owner, _, name = rest.rpartition("/")
+        return cls(module, owner, name)
+
+
+class Captured:
+    """What some objects refer to, directly and indirectly. Usually there is one, a function."""
+
+    def __init__(self, *roots: Any) -> None:
+        self.roots = roots
         self.functions: list[FunctionType] = []
-        self.data: list[tuple[str, Any]] = []
-        """Other values than functions, classes and modules, with the places of their names."""
         self.remote: list[HasFunction] = []
         """The remote functions that are called."""
-        self._seen: set[int | tuple[int, str]] = set()
-        self._left: list[Any] = [function]
+        self.cached: list[Any] = []
+        """The functions with `functools.cache`."""
+        self.values: list[tuple[str, Any]] = []
+        """The values of all variables that are used, each with a description of its place."""
+        self.variables: dict[Place, Any] = {}
+        """The values that executors would otherwise get from importing the program's modules."""
+        self.owners: set[Place] = set()
+        """The classes and functions that executors import, and whose attributes are in `variables`."""
+        self.imports: set[str] = set()
+        """The modules that the functions import when they run."""
+        self.is_constant = True
+        """Whether no object can change in place. Then `is_same` notices every change."""
+        self.may_keep_state = False
+        """Whether a call may leave something in a variable, a class or a cache."""
+        self._entries: list[tuple[Mapping[str, Any], str, Any]] = []
+        self._sizes: list[tuple[Mapping[str, Any], int]] = []
+        self._parts: list[tuple[Callable[[], Any], Any]] = []
+        self._seen: dict[Any, Any] = {}
+        self._left = [*roots]
         own_modules.find()
+        walker = None
         while self._left:
             value = self._left.pop()
-            if id(value) not in self._seen:
-                self._seen.add(id(value))
-                self._visit(value)
+            if type(value) in CONSTANTS or id(value) in self._seen:
+                continue
+            self._seen[id(value)] = value  # so that no other object gets its id
+            if not self._visit(value):
+                self.is_constant, self.may_keep_state = False, True
+                walker = walker or _Walker(self._left)
+                with suppress(Exception):  # sending the value reports the error
+                    walker.dump(value)
 
     def is_same(self) -> bool:
-        """Return whether all names still have the same values."""
-        for look_up, value in self._used:  # noqa: SIM110 - twice as fast, and each call needs it
+        """Return whether all variables still refer to the same objects. Each call runs this."""
+        for variables, name, value in self._entries:
+            if variables.get(name, MISSING) is not value:
+                return False
+        for variables, size in self._sizes:
+            if len(variables) != size:
+                return False
+        for look_up, value in self._parts:  # noqa: SIM110 - twice as fast
             if look_up() is not value:
                 return False
         return True
 
-    def _visit(self, value: Any) -> None:
-        if isinstance(value, _CONSTANTS) or is_imported(value):
-            return
-        if isinstance(value, (tuple, frozenset)):
+    def _visit(self, value: Any) -> bool:
+        """Follow the references of code or of an immutable container. Return False for other objects."""
+        kind = type(value)
+        if kind is tuple or kind is frozenset:
             self._left += value
-        elif isinstance(value, FunctionType):
-            self.functions.append(value)
-            names = set(_names_in(value.__code__))
-            if _imports_any(value.__code__):
-                self.imports |= names
-                for name in names:
-                    if is_own(name) and (module := sys.modules.get(name)) is not None:
-                        self._use(vars(module), names)
-            self._use(value.__globals__, names)
-            for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-                self._look_up(f"{value.__qualname__}.{name}", partial(_content, cell))
-            self._left += [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
-        elif isinstance(value, HasFunction):
+        elif issubclass(kind, ModuleType):
+            self._read_from(value, _WHOLE)
+        elif is_imported(value):
+            pass
+        elif kind is FunctionType:
+            self._visit_function(value)
+        elif issubclass(kind, type):
+            self._visit_class(value)
+        elif issubclass(kind, HasFunction):
             self.remote.append(value)
             self._left.append(value.function)
-        elif isinstance(value, type):
-            self._left += [_function_in(member) for name, member in vars(value).items() if name[:2] != "__"]
-            self._left += [member for member in vars(value).values() if isinstance(member, FunctionType)]
-            self._left += value.__bases__
-        elif not isinstance(value, ModuleType):
-            self.is_constant = False
-            self._left.append(type(value))
+        elif kind is CACHED:
+            self.may_keep_state = True
+            self.cached.append(value)
+            self._left.append(value.__wrapped__)
+        elif kind is MethodType:
+            self._left += value.__func__, value.__self__
+        else:
+            return kind is object
+        return True
 
-    def _use(self, variables: dict[str, Any], names: set[str]) -> None:
-        """Note the values of these names in a module."""
-        module = variables.get("__name__", "")
-        for name in names:
-            if name[:2] == "__" or (id(variables), name) in self._seen:
+    def _visit_function(self, function: FunctionType) -> None:
+        self.functions.append(function)
+        uses, variables = uses_of(function.__code__), function.__globals__
+        self.may_keep_state |= uses.stores
+        home, is_programs = pickling.home_of(function), is_own(variables.get("__name__") or "")
+        if is_programs or home is None:  # otherwise an installed decorator has made it
+            for name, paths in uses.global_paths.items():
+                self._read(variables, name, paths)
+            if is_programs and _is_module(variables) and {"globals", "eval"} & uses.global_paths.keys():
+                self._read_all(variables)
+            for name, paths in uses.imports:
+                with suppress(ImportError):  # a relative import outside of a package
+                    absolute = importlib.util.resolve_name(name, variables.get("__package__"))
+                    self.imports.add(absolute)
+                    if is_own(absolute) and (module := sys.modules.get(absolute)) is not None:
+                        self._read_from(module, paths)
+        owner = self._owner(home) if is_programs else None
+        title = f"{function.__module__}:{function.__qualname__}"
+        self._watch(vars(function), vars(function))
+        for name in ("__code__", "__defaults__", "__kwdefaults__"):
+            self._parts.append((partial(getattr, function, name), getattr(function, name)))
+        for cell in function.__closure__ or ():
+            self._parts.append((partial(_content, cell), _content(cell)))
+        for name, value in parts_of(function).items():
+            self._found(f"{title}/{name}", value, uses.local_paths.get(name.removeprefix("cell "), _WHOLE))
+            is_fixed = is_code(value) or (name.startswith("default ") and type(value) in CONSTANTS)
+            if owner and not is_fixed and not _is_special(name):
+                self.variables[owner._replace(name=name)] = value
+
+    def _visit_class(self, cls: type) -> None:
+        self.may_keep_state = True
+        owner, members = self._owner(pickling.home_of(cls)), vars(cls)
+        self._left += *cls.__bases__, type(cls)
+        self._watch(members, members)
+        for name, member in [*members.items()]:
+            kind = type(member)
+            place = Place(cls.__module__, cls.__qualname__, name)
+            if kind in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
                 continue
-            self._seen.add((id(variables), name))
-            value = self._look_up(f"{module}:{name}", partial(variables.get, name, _MISSING))
-            if isinstance(value, ModuleType):
-                if is_own(value.__name__):
-                    self._use(vars(value), names)
-            elif value is not _MISSING and module != "__main__" and is_own(module):
-                defined = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
-                if defined != (module, name) and not is_imported(value):
-                    self.variables[module, name] = value
+            if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
+                inner = [_attribute(member, accessor) for accessor in _ACCESSORS]
+                self._left += [kind, *filter(is_code, inner)]
+                if kind not in (staticmethod, classmethod):
+                    continue
+            elif is_code(member) or (not _is_special(name) and _is_setting(cls, name, member)):
+                self._found(str(place), member, _WHOLE)
+            else:
+                continue
+            # Decorators such as `dataclass` generate special methods, and do so again on executors.
+            if owner and not _is_special(name) and not is_defined_at(place, member):
+                self.variables[owner._replace(name=name)] = member
 
-    def _look_up(self, place: str, look_up: Callable[[], Any]) -> Any:
-        value = look_up()
-        self._used.append((look_up, value))
-        if value is not _MISSING:
+    def _owner(self, home: tuple[str, str] | None) -> Place | None:
+        if home is None:
+            return None
+        self.owners.add(owner := Place(*home, ""))
+        return owner
+
+    def _watch(self, variables: Mapping[str, Any], names: Collection[str]) -> None:
+        """Let `is_same` notice new values for these names, and new names."""
+        self._sizes.append((variables, len(variables)))
+        self._entries += [(variables, name, variables[name]) for name in [*names] if not _is_special(name)]
+
+    def _read_from(self, module: ModuleType, paths: Collection[Path]) -> None:
+        if not is_own(getattr(module, "__name__", "")) or module.__name__ == "__main__":
+            return
+        variables = vars(module)
+        if any(not path or path[0] == "__dict__" for path in paths):
+            self._read_all(variables)
+        for path in filter(None, paths):
+            self._read(variables, path[0], [path[1:]])
+            if path[0] not in variables and "__getattr__" in variables:
+                self._left.append(variables["__getattr__"])
+
+    def _read_all(self, variables: dict[str, Any]) -> None:
+        if (id(variables), None) not in self._seen:
+            self._seen[id(variables), None] = variables
+            self._watch(variables, ())
+            for name in [*variables]:
+                self._read(variables, name, _WHOLE)
+
+    def _read(self, variables: dict[str, Any], name: str, paths: Collection[Path]) -> None:
+        """Note that code reads a global variable, and these attributes of its value."""
+        if _is_special(name):
+            return
+        value = variables.get(name, MISSING)
+        place = Place(variables.get("__name__") or "", "", name)
+        if (id(variables), name) not in self._seen:
+            self._seen[id(variables), name] = variables
+            self._entries.append((variables, name, value))
+            if value is not MISSING:
+                self._found(str(place), value, ())
+                if is_own(place.module) and _is_module(variables):
+                    self.variables[place] = value
+        if issubclass(type(value), ModuleType):
+            self._read_from(value, paths)
+
+    def _found(self, place: str, value: Any, paths: Collection[Path]) -> None:
+        if issubclass(type(value), ModuleType):
+            self._read_from(value, paths)
+        elif installed := pickling.installed_variable(value):
+            value = installed
+        else:
             self._left.append(value)
-            if not isinstance(value, (FunctionType, HasFunction, ModuleType, type)):
-                self.data.append((place, value))
-        return value
+        self.values.append((place, value))
+
+
+class _Walker(cloudpickle.Pickler):  # type: ignore[misc]
+    """Walks through objects as pickling does, and adds the code in them to a list. It writes nothing."""
+
+    def __init__(self, found: list[Any]) -> None:
+        super().__init__(_Nowhere(), 5, buffer_callback=lambda buffer: False)
+        self._found = found
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if obj is int:
+            return NotImplemented
+        if is_code(obj):
+            self._found.append(obj)
+        elif not kind.__module__.startswith("ray_sched."):  # pickling a DAG would register it
+            self._found.append(kind)
+            with suppress(Exception):  # the walk continues after a lock or a connection
+                reduce = self.dispatch_table.get(kind)
+                reduced = reduce(obj) if reduce else obj.__reduce_ex__(5)
+                if not isinstance(reduced, str):
+                    return int, (), (*reduced[:3], *[[*(items or ())] for items in reduced[3:5]])
+            self._found += [*getattr(obj, "__dict__", {}).values()]
+        return int, ()
+
+
+class _Nowhere:
+    def write(self, content: Any) -> None:
+        pass
+
+
+def parts_of(function: FunctionType) -> dict[str, Any]:
+    """Return a function's attributes, default values, and the variables of enclosing functions."""
+    cells = zip(function.__code__.co_freevars, map(_content, function.__closure__ or ()), strict=True)
+    defaults = [*enumerate(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items()]
+    return {
+        **vars(function),
+        **{f"default {name}": value for name, value in defaults},
+        **{f"cell {name}": value for name, value in cells if value is not MISSING},
+    }
+
+
+def is_code(value: Any) -> bool:
+    """Return whether a value is a function, a class or a module."""
+    return issubclass(type(value), (FunctionType, type, ModuleType, HasFunction, CACHED))
 
 
 def is_imported(value: Any) -> bool:
-    """Return whether executors import this module, class or function, so that only its name is sent."""
-    if isinstance(value, ModuleType):
-        module = value.__name__
-    elif isinstance(getattr(value, "__self__", None), (ModuleType, type, type(None))):
-        name = getattr(value, "__qualname__", "<")  # other objects have none
-        module = "" if "<" in name else getattr(value, "__module__", None) or ""
-    else:  # the method of an object
+    """Return whether a value is a function or class of an installed package: only its name is sent."""
+    if type(value) in _CONTAINERS:
         return False
-    return not is_own(module)
+    if type(value) is FunctionType and is_own(value.__globals__.get("__name__") or "builtins"):
+        return False  # `functools.wraps` may have given it the name of an installed function
+    if not isinstance(_attribute(value, "__self__"), (ModuleType, type, type(None))):
+        return False  # the method of an object
+    name, module = _attribute(value, "__qualname__"), _attribute(value, "__module__")
+    if module is None and type(value) is not FunctionType:  # a method of a built-in type
+        return isinstance(name, str) and (
+            type(value) is BuiltinFunctionType or hasattr(value, "__objclass__")
+        )
+    if type(value) is MethodType and not is_imported(value.__self__):
+        return False  # a class method that the program's class has inherited
+    is_named = isinstance(name, str) and "<" not in name and isinstance(module, str)
+    return value is CloudburstReference or (is_named and not is_own(module))
 
 
-def _function_in(member: Any) -> Any:
-    """Return the function of a method or property, and other members of a class as they are."""
-    return getattr(member, "__func__", None) or getattr(member, "fget", None) or member
+def is_defined_at(place: Place, value: Any) -> bool:
+    """Return whether a value is the function or class that the source file defines at this place."""
+    if issubclass(type(value), HasFunction) and not value.has_options:
+        value = value.function
+    elif type(value) in (staticmethod, classmethod):
+        value = value.__func__
+    path = f"{place.owner}.{place.name}" if place.owner else place.name
+    return (_attribute(value, "__module__"), _attribute(value, "__qualname__")) == (place.module, path)
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):  # a function in this one
-            yield from _names_in(constant)
+def _is_setting(cls: type, name: str, member: Any) -> bool:
+    """Return False for what a framework's metaclass keeps in a class, such as the table of a model."""
+    is_builtin = type(member) in CONSTANTS or type(member) in _CONTAINERS
+    metaclass = type(cls)
+    return metaclass in (type, abc.ABCMeta) or is_own(metaclass.__module__) or (is_builtin and name[0] != "_")
 
 
-def _imports_any(code: CodeType) -> bool:
-    return _IMPORT in code.co_code[::2] or any(
-        isinstance(constant, CodeType) and _imports_any(constant) for constant in code.co_consts
-    )
+def _is_module(variables: dict[str, Any]) -> bool:
+    """Return whether these are the variables of a module that executors can import."""
+    name = variables.get("__name__")
+    return name != "__main__" and getattr(sys.modules.get(name or ""), "__dict__", None) is variables
 
 
-def _content(cell: Any) -> Any:
+def _is_special(name: str) -> bool:
+    return name[:2] == "__" == name[-2:]
+
+
+def _attribute(value: Any, name: str) -> Any:
+    try:
+        return getattr(value, name, None)
+    except Exception:  # a proxy may raise anything
+        return None
+
+
+def _content(cell: CellType) -> Any:
     try:
         return cell.cell_contents
     except ValueError:  # the variable has no value yet
-        return _MISSING
+        return MISSING

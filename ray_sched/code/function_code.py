@@ -8,11 +8,10 @@ pickled: for original executors, and for executors on which the modules cannot b
 from __future__ import annotations
 
 import inspect
-from operator import itemgetter
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.code import process_objects, sources
+from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.captured import Captured
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.signatures import signature_of
@@ -27,6 +26,8 @@ MAX_WITHIN: Final = 4096
 """Smaller archives of source files are in the function itself."""
 MAX_TWICE: Final = 1_000_000
 """Larger functions contain the code of the program's modules only if they have to."""
+RUN: Final = "run"
+"""The name of the variable that says which run of a program has sent a function."""
 UNAVAILABLE: Final = "ray_sched_unavailable"
 """The name of what original executors get if the code of the program's modules cannot be pickled."""
 
@@ -53,13 +54,15 @@ def build_function(
     try:
         # Protocol 5 does not copy arrays.
         has_array = any(
-            type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.data
+            type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.values
         )
         file = None if large is None else Pieces(large)
         on_buffer = file.on_buffer if file and has_array else None
-        code, needs_modules = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file)
-        if needs_modules or captured.variables or large:
-            value = cb.Value(named=code, variables=_pickled_variables(captured, large))
+        sent = variables.pickle_variables(captured, large)
+        references = variables.references_of(captured, sent)
+        code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)
+        if named or sent or large:
+            value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
             value.data_bytes = sum(len(piece.content) for piece in large or ())
             if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
                 value.body = _with_code(body, name)
@@ -72,6 +75,8 @@ def build_function(
         raise BadMessageError(
             f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
+    if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
+        value.variables.add(name=RUN, value=program.run.encode())
     message = cb.Function(name=name, signature=signature, expires=expires)
     if len(program.archive) <= MAX_WITHIN:
         value.sources = program.archive
@@ -123,25 +128,6 @@ def is_async(function: Any) -> bool:
 
 def is_generator(function: Any) -> bool:
     return inspect.isgeneratorfunction(function)
-
-
-def _pickled_variables(captured: Captured, large: list[Piece] | None) -> list[cb.Variable]:
-    """Return the values of modules' variables.
-
-    What cannot be pickled, such as a lock, or is too large is made anew when executors import the module.
-    """
-    pickled = []
-    for (module, name), value in sorted(captured.variables.items(), key=itemgetter(0)):
-        own: list[Piece] = []
-        try:
-            body, _ = pickling.dumps_by_name(value, PROTOCOL, file=None if large is None else Pieces(own))
-        except Exception:
-            continue
-        if len(body) + sum(len(piece.content) for piece in own) <= MAX_FUNCTION_BYTES:
-            if large is not None:
-                large += own
-            pickled.append(cb.Variable(name=f"{module}:{name}", value=body))
-    return pickled
 
 
 def _with_code(body: Any, name: str) -> bytes:

@@ -15,6 +15,7 @@ import os
 import sys
 import sysconfig
 import threading
+import uuid
 import zipfile
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
@@ -52,6 +53,9 @@ class Sources(NamedTuple):
     digest: str
     """The hash of the content, which is the end of the names under which the archive is stored."""
     archive: bytes
+    has_modules: bool = False
+    run: str = ""
+    """Identifies this run of the program. Each run has its own modules and global variables on executors."""
 
 
 _PYTHON: Final = tuple(
@@ -59,6 +63,7 @@ _PYTHON: Final = tuple(
 )
 given: Sources | None = None
 """On an executor: the files of the program whose function runs. The functions that it calls have the same."""
+_RUN: Final = uuid.uuid4().hex[:16]
 _lock = threading.Lock()
 _needed: set[str] = set()
 """Top-level modules that are not loaded yet, but that functions import when they run."""
@@ -70,7 +75,7 @@ again."""
 
 def version() -> tuple[Any, ...]:
     """Return what changes when modules are loaded or loaded again. This is done for each call."""
-    return (own_modules.find(), len(_needed)) if given is None else (given.digest,)
+    return (own_modules.find(), len(_needed)) if given is None else (given.digest, given.run)
 
 
 def current() -> Sources:
@@ -213,4 +218,4 @@ def _pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
                     f"the program's own modules take more than {MAX_BYTES / 1e6:,.0f} MB: install large "
                     "packages where the executors run"
                 )
-    return Sources(digest.hexdigest()[:16], buffer.getvalue())
+    return Sources(digest.hexdigest()[:16], buffer.getvalue(), bool(manifest.origins), _RUN)

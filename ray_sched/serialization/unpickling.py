@@ -10,14 +10,17 @@ they are called.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import io
 import pickle
 import re
 import sys
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from ray_sched import pickling
 
@@ -27,6 +30,50 @@ _has_code: Final = re.compile(b"CodeType").search
 program_modules: frozenset[str] | None = None
 """The top-level modules of the program whose function an executor runs; None if this process is no
 executor."""
+
+
+class _ClassState(NamedTuple):
+    cls: type
+    state: Any
+    set_state: Callable[[type, Any], type]
+    names: list[str]
+    """The attributes in the state. This list also identifies the state."""
+
+
+SentClasses = list[_ClassState]
+_names_of: Final[WeakKeyDictionary[type, list[str]]] = WeakKeyDictionary()
+"""For each class that was sent with its code, the attributes that were set last."""
+
+
+class _Thread(threading.local):
+    recorded: SentClasses | None = None
+
+
+_thread: Final = _Thread()
+
+
+@contextlib.contextmanager
+def recording() -> Iterator[SentClasses]:
+    """Yield a list that collects the classes which this thread unpickles with their code."""
+    before = _thread.recorded
+    _thread.recorded = recorded = SentClasses()
+    try:
+        yield recorded
+    finally:
+        _thread.recorded = before
+
+
+def restore(classes: SentClasses) -> None:
+    """Give classes the attributes with which they were recorded.
+
+    All pickles of a class load as one class, so a later pickle may have set other values.
+    """
+    for cls, state, set_state, names in classes:
+        if (before := _names_of.get(cls)) is not names:
+            for name in {*(before or ())}.difference(names).intersection(vars(cls)):
+                delattr(cls, name)
+            set_state(cls, state)
+            _names_of[cls] = names
 
 
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
@@ -55,6 +102,16 @@ def _refuse(*args: Any, **keywords: Any) -> None:
     raise pickling.other_python("a function that they made cannot run here")
 
 
+def _set_state(set_state: Callable[[type, Any], type], cls: type, state: Any) -> type:
+    if program_modules is None:
+        return set_state(cls, state)
+    sent = _ClassState(cls, state, set_state, [*state[0]])
+    restore([sent])
+    if _thread.recorded is not None:
+        _thread.recorded.append(sent)
+    return cls
+
+
 class _Unpickler(pickle.Unpickler):
     def __init__(self, *args: Any, **keywords: Any) -> None:
         super().__init__(*args, **keywords)
@@ -66,13 +123,15 @@ class _Unpickler(pickle.Unpickler):
         if module.partition(".")[0] != "cloudpickle":
             return found
         if name == "_make_skeleton_class":
-            return lambda *args: self._class(args[3].get("__module__"), args[1], found, args)
+            return lambda *args: self._class(
+                args[3].get("__module__"), args[3].get("__qualname__", args[1]), found, args
+            )
         if name == "_make_skeleton_enum":
             return lambda *args: self._class(args[4], args[2], found, args)
         if name == "_builtin_type" and pickling.executors_python:
             return lambda kind: _refusing if kind == "CodeType" else found(kind)
         if name == "_class_setstate":
-            return lambda cls, state: cls if cls in self._own else found(cls, state)
+            return lambda cls, state: cls if cls in self._own else _set_state(found, cls, state)
         return found
 
     def _class(self, module: str, name: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:

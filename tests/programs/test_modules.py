@@ -138,6 +138,25 @@ print(scaled(3).result())
     assert program.run() == "(20, ['a'])\n(20, ['a', 'b'])\n(30, ['a', 'b'])\n(300, ['a', 'b'])\n"
 
 
+def test_variables_that_arguments_use(program: Program) -> None:
+    program.write({
+        "settings.py": "scale, connection = 1, None\ndef scaled(x): return x * scale",
+        "main.py": CONNECT + """
+import settings, threading
+def apply(function, x): return function(x)
+futures = [client.submit(apply, settings.scaled, 1) for settings.scale in range(1, 50)]
+print([future.result() for future in futures] == [*range(1, 50)])
+print({*client.map(apply, [settings.scaled] * 100, [1] * 100)})
+settings.connection = threading.Lock()
+client.submit(lambda: settings.connection).result()
+""",
+    })  # fmt: skip
+    with program.start() as process:
+        output, errors = process.communicate()
+    assert output == "True\n{49}\n", errors
+    assert "settings:connection cannot be pickled" in errors
+
+
 def test_edited_module_and_helper(program: Program) -> None:
     """As in a notebook: a cell is run again, and a module is loaded again."""
     program.write({

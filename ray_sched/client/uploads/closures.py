@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from types import CellType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.session import Session
@@ -27,18 +27,25 @@ _NUMBERS: Final = frozenset((int, float, complex, bool, type(None)))
 _CONTAINERS: Final = frozenset((tuple, list, dict, set, frozenset))
 
 
+class _Template(NamedTuple):
+    remote: Any
+    captured: Captured
+
+
 class Closures:
-    """Those of one client. A template is a closure without its values."""
+    """The closures of one client. A template is a closure without its values."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._known: dict[Any, RemoteFunction[..., Any] | bool] = {}
+        self._known: dict[Any, _Template | bool] = {}
         """For each template: True after its first closure; then its remote function, or False for none."""
 
     def split(self, function: Any) -> tuple[RemoteFunction[..., Any], list[Any]] | None:
-        """Return what to call in the place of a function, and the first argument for that; None if the
-        function has to be sent as it is."""
+        """Return the template to call instead of a function, and its first argument.
+
+        Returns None if the function has to be sent as it is.
+        """
         is_new = type(function) in (FunctionType, partial) and function not in self._seen
         parts = _parts_of(function) if is_new else None
         if parts is None or vars(function) or not _is_small(parts[1]):
@@ -50,11 +57,11 @@ class Closures:
         known = self._known.get(key)
         if known is None:
             self._known[key] = True
-        elif known is True:
+        elif known is True or (known and not known.captured.is_same()):
             known = self._known[key] = self._remote(function, key, len(values)) or False
-        return (known, values) if isinstance(known, RemoteFunction) else None
+        return (known.remote, values) if isinstance(known, _Template) else None
 
-    def _remote(self, function: Any, key: tuple[Any, ...], count: int) -> RemoteFunction[..., Any] | None:
+    def _remote(self, function: Any, key: tuple[Any, ...], count: int) -> _Template | None:
         call: Callable[..., Any]
         if type(function) is partial:
             template, call = function.func, _call_partial
@@ -70,7 +77,7 @@ class Closures:
         registration = Registration(
             self._session, template, None, lambda made: plain(partial(call, made)), captured
         )
-        return RemoteFunction(self._session, registration)
+        return _Template(RemoteFunction(self._session, registration), captured)
 
 
 def _parts_of(function: Any) -> tuple[tuple[Any, ...], list[Any]] | None:

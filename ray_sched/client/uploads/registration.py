@@ -1,4 +1,4 @@
-"""Registering a Python function before its first call, and again
+"""Registers a Python function before its first call. It is registered again
 
 - if the function, something that it refers to, or a module of the program has changed,
 - after an hour, because functions without a public name expire,
@@ -21,9 +21,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ray_sched.client.session import RENEW_S, Session
-from ray_sched.client.uploads.fingerprints import meaning_of
+from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
-from ray_sched.code.captured import Captured
+from ray_sched.code.captured import Captured, is_code
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.core.catalog.registry import GENERATED_MARK
@@ -50,9 +50,9 @@ class Snapshot:
         return self.captured.is_same() and self._program == sources.version()
 
     @functools.cached_property
-    def meaning(self) -> str:
+    def fingerprint(self) -> str:
         """The hash of what the function does."""
-        return meaning_of(self.captured)
+        return fingerprint_of(self.captured)
 
 
 class Registration:
@@ -82,10 +82,9 @@ class Registration:
         self._captured = captured
         self._name = ""
         self._recursive_name = ""
-        """For a function that refers to itself. Its code contains its name, so the name cannot have a hash.
-        """
+        """The name of a function that refers to itself. Its code contains the name, so that has no hash."""
         self._message: cb.Function | None = None
-        """To register the function again as it was."""
+        """The latest message. A renewal sends it again."""
         self._large: list[Piece] = []
         self._calls_with_body = 0
         self._snapshot: Snapshot | None = None
@@ -153,9 +152,9 @@ class Registration:
             return self._name
 
     @property
-    def meaning(self) -> str:
+    def fingerprint(self) -> str:
         """The hash of what the registered function does; "" if its name says enough."""
-        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.meaning
+        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
 
     def _is_current(self) -> bool:
         return self._snapshot is not None and self._snapshot.is_current()
@@ -186,16 +185,16 @@ class Registration:
 
 
 class LatestFunctions:
-    """The remote functions of the functions that were called last without a decorator.
+    """Keeps the remote functions that `submit` and `map` have made most recently.
 
-    Those that refer to objects that can change are not kept: they are pickled for each call.
+    A function that refers to mutable objects is not kept: it is pickled for each call.
     """
 
     def __init__(self, make: Callable[[Any, Captured], Any]) -> None:
         """`make` returns the remote function of a Python function."""
         self._make = make
-        self._latest: OrderedDict[Any, tuple[Any, int]] = OrderedDict()
-        """The remote functions, and how many bytes their data takes."""
+        self._latest: OrderedDict[Any, tuple[Any, Captured, int]] = OrderedDict()
+        """Each remote function, what it refers to, and how many bytes its data takes."""
         self._bytes = 0
         self._lock = threading.Lock()
 
@@ -204,19 +203,21 @@ class LatestFunctions:
             found = self._latest.get(function)
         except TypeError:  # the object has no hash
             return self._make(function, Captured(function))
-        if found is not None:
+        if found is not None and found[1].is_same():
             return found[0]
         captured = Captured(function)
         remote = self._make(function, captured)
-        if captured.is_constant:
-            size = sum(sys.getsizeof(value) for _, value in captured.data)
-            with self._lock:
-                if self._latest.setdefault(function, (remote, size))[0] is remote:
-                    self._bytes += size
-                while len(self._latest) > MAX_LATEST or (
-                    self._bytes > MAX_LATEST_BYTES and len(self._latest) > 1
-                ):
-                    self._bytes -= self._latest.popitem(last=False)[1][1]
+        with self._lock:
+            if (outdated := self._latest.pop(function, None)) is not None:
+                self._bytes -= outdated[2]
+            if captured.is_constant:
+                size = sum(sys.getsizeof(value) for _, value in captured.values if not is_code(value))
+                self._latest[function] = remote, captured, size
+                self._bytes += size
+            while len(self._latest) > MAX_LATEST or (
+                self._bytes > MAX_LATEST_BYTES and len(self._latest) > 1
+            ):
+                self._bytes -= self._latest.popitem(last=False)[1][2]
         return remote
 
 

@@ -5,8 +5,10 @@ the arguments of `functools.partial`, default values, and variables of enclosing
 a copy of these. Large arrays share their memory with the copy until one of them is written to.
 
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
-`functools.cache` keeps. So does everything that a function carries if it takes more than `MAX_BYTES` besides
-arrays, such as a model: copying it would take longer than the call.
+`functools.cache` keeps. So do default values that are global variables, and sentinels.
+
+Objects of more than `MAX_BYTES` besides arrays, such as a model, may take long to load. So the next call uses
+the same copy again, if its pickle shows that it has not changed.
 """
 
 from __future__ import annotations
@@ -21,14 +23,26 @@ import pickle
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import (
+    AsyncGeneratorType,
+    BuiltinFunctionType,
+    CellType,
+    CodeType,
+    CoroutineType,
+    FunctionType,
+    GeneratorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
-from ray_sched.code.captured import is_imported
+from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
+from ray_sched.pickling import installed_variable
+from ray_sched.serialization.own_modules import is_own
 
 MAX_BYTES: Final = 1 << 16
-_CACHED: Final = type(functools.cache(len))
 _NOT_CHANGED: Final = frozenset(
     (int, float, complex, str, bytes, bool, type(None), type(...), tuple, frozenset)
 ).union((BuiltinFunctionType, CellType, FunctionType, MethodType, functools.partial))
@@ -39,9 +53,9 @@ _ASSIGN: Final = ("STORE_DEREF", "DELETE_DEREF")
 def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function whose calls do not see what earlier ones have changed in the objects that it carries.
 
-    This is the same function if it carries nothing that can be changed, or too much for copies.
+    This is the same function if it carries nothing that can be changed, or cannot be copied.
     """
-    body, buffers = _Limited(MAX_BYTES), list[memoryview]()
+    body, buffers = io.BytesIO(), list[memoryview]()
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
         """Return whether the buffer stays in the pickle."""
@@ -56,30 +70,67 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
         if not pickler.can_change:
             return function
         content, kept, memory = body.getvalue(), pickler.kept, _Memory(buffers)
-        copy: Callable[..., Any] = _Unpickler(content, kept, memory.copies()).load()
-        if copy is function:  # only its name was pickled
-            return copy
-    except Exception:  # it is too large, or cannot be pickled a second time
+
+        def copy() -> Any:
+            return _Unpickler(content, kept, memory.copies()).load()
+
+        if len(content) > MAX_BYTES:
+            call = _reusing(function, copy)
+        elif id(copy()) == id(function):  # only its name was pickled
+            return function
+        else:
+            call = _copying(copy)
+    except Exception:  # it cannot be pickled a second time
         return function
-
-    def call(*args: Any, **keywords: Any) -> Any:
-        return _Unpickler(content, kept, memory.copies()).load()(*args, **keywords)
-
     vars(call).update(getattr(function, "__dict__", {}) if isinstance(function, FunctionType) else {})
     with suppress(ValueError, TypeError):  # some functions have no signature
         call.__signature__ = inspect.signature(function)  # type: ignore[attr-defined]
     return call
 
 
-class _Limited(io.BytesIO):
-    def __init__(self, max_bytes: int) -> None:
-        super().__init__()
-        self._max_bytes = max_bytes
+def _copying(copy: Callable[[], Callable[..., Any]]) -> Callable[..., Any]:
+    def call(*args: Any, **keywords: Any) -> Any:
+        return copy()(*args, **keywords)
 
-    def write(self, content: Any) -> int:
-        if self.tell() + len(content) > self._max_bytes:
-            raise OverflowError
-        return super().write(content)
+    return call
+
+
+def _reusing(function: Callable[..., Any], copy: Callable[[], Any]) -> Callable[..., Any]:
+    """Return a function that calls an unchanged copy of `function` which no other call is using."""
+    idle = [(function, _snapshot(function))]
+
+    def take() -> tuple[Callable[..., Any], list[bytes]]:
+        with suppress(Exception):  # there is no idle copy, or a call has made it unpicklable
+            used = idle.pop()
+            expected = iter(used[1])
+            _Snapshotter(lambda part: _expect(next(expected), part)).dump(used[0])
+            return used
+        made = copy()
+        return made, _snapshot(made)
+
+    def call(*args: Any, **keywords: Any) -> Any:
+        used, result = take(), None
+        try:
+            result = used[0](*args, **keywords)
+            return result
+        finally:
+            if type(result) in (GeneratorType, CoroutineType, AsyncGeneratorType):  # it has yet to run
+                weakref.finalize(result, idle.append, used)
+            else:
+                idle.append(used)
+
+    return call
+
+
+def _snapshot(function: Callable[..., Any]) -> list[bytes]:
+    parts: list[bytes] = []
+    _Snapshotter(lambda part: parts.append(bytes(part))).dump(function)
+    return parts
+
+
+def _expect(expected: bytes, part: memoryview) -> None:
+    if len(part) != len(expected) or not expected.startswith(part):  # `==` is slow for a memoryview
+        raise ValueError("the object has changed")
 
 
 class _Kept:
@@ -89,29 +140,24 @@ class _Kept:
         self.value = value
 
 
-class _Pickler(pickle.Pickler):
-    def __init__(self, *args: Any, **keywords: Any) -> None:
-        super().__init__(*args, **keywords)
-        self.kept: list[object] = []
-        """What all copies share. The pickle has their positions."""
-        self.can_change = False
-        """Whether there is anything else that a call can change."""
+class _Parts(pickle.Pickler):
+    """Pickles functions as the objects that they carry."""
 
-    def persistent_id(self, obj: Any) -> int | None:
-        if type(obj) is _Kept:
-            obj = obj.value
-        elif not _stays(obj):
-            self.can_change |= type(obj) not in _NOT_CHANGED
-            return None
-        self.kept.append(obj)
-        return len(self.kept) - 1
+    can_change = False
+    """Whether the pickle has anything that a call can change."""
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is FunctionType:
             self.can_change |= _assigns(obj.__code__, frozenset(obj.__code__.co_freevars))
             shared = _Kept((obj.__code__, obj.__globals__, obj.__name__, obj.__qualname__))
-            named = _items(obj.__kwdefaults__), _items(vars(obj))
-            return _function, (shared, obj.__defaults__, obj.__closure__, *named)
+            stays = _global_objects(obj)
+
+            def kept(value: Any) -> Any:
+                return _Kept(value) if id(value) in stays or installed_variable(value) else value
+
+            defaults = obj.__defaults__ and tuple(map(kept, obj.__defaults__))
+            keywords = tuple((name, kept(value)) for name, value in _items(obj.__kwdefaults__))
+            return _function, (shared, defaults, obj.__closure__, keywords, _items(vars(obj)))
         if type(obj) is CellType:  # a function may be in its own cell, so the content comes later
             try:
                 return CellType, (), (obj.cell_contents,), None, None, _set_cell
@@ -124,14 +170,63 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
+class _Pickler(_Parts):
+    """Writes the pickle from which copies are made."""
+
+    def __init__(self, *args: Any, **keywords: Any) -> None:
+        super().__init__(*args, **keywords)
+        self.kept: list[object] = []
+        """What all copies share. The pickle has their positions."""
+
+    def persistent_id(self, obj: Any) -> int | None:
+        if type(obj) is _Kept:
+            obj = obj.value
+        elif not _stays(obj):
+            self.can_change |= type(obj) not in _NOT_CHANGED
+            return None
+        self.kept.append(obj)
+        return len(self.kept) - 1
+
+
+class _Snapshotter(_Parts):
+    """Writes a pickle that is only compared. Without `persistent_id`, built-in types take no Python call."""
+
+    def __init__(self, on_part: Callable[[memoryview], None]) -> None:
+        def write(part: Any) -> None:
+            on_part(pickle.PickleBuffer(part).raw())
+
+        super().__init__(SimpleNamespace(write=write), 5, buffer_callback=write)
+
+    def reducer_override(self, obj: Any) -> Any:
+        if obj is int:
+            return NotImplemented
+        if type(obj) is _Kept:
+            return int, ()
+        return (int, (id(obj),)) if _stays(obj) else super().reducer_override(obj)
+
+
+def _global_objects(function: FunctionType) -> set[int]:
+    """Return the ids of the objects in the global variables that a function's default values may come
+    from."""
+    defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    if all(type(value) in CONSTANTS or is_code(value) for value in defaults):
+        return set()
+    values = [*function.__globals__.values()]
+    for module in [each for each in values if type(each) is ModuleType and is_own(each.__name__)]:
+        values += vars(module).values()
+    return {*map(id, values)}
+
+
 def _stays(obj: Any) -> bool:
     kind = type(obj)
+    if kind is object:  # a sentinel
+        return True
     if kind in (str, bytes):
         return len(obj) >= LARGE_BYTES  # it need not be copied
     if kind is FunctionType or kind is BuiltinFunctionType:
         return is_imported(obj)
     # Clients and remote functions are for all calls.
-    return isinstance(obj, (type, ModuleType, inspect.Signature, _CACHED)) or kind.__module__.startswith(
+    return isinstance(obj, (type, ModuleType, inspect.Signature, CACHED)) or kind.__module__.startswith(
         "ray_sched."
     )
 

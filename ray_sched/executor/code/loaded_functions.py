@@ -8,6 +8,7 @@ carry does not: see `fresh_functions.py`.
 
 from __future__ import annotations
 
+import gc
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -15,7 +16,8 @@ from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Any, Final
 
-from ray_sched.code.function_code import UNAVAILABLE
+from ray_sched.code import sources
+from ray_sched.code.function_code import RUN, UNAVAILABLE
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
@@ -25,6 +27,7 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import from_value, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -34,6 +37,8 @@ UNPINNED_LIMIT: Final = 100
 """Functions without a pin that are kept. The least recently called one is removed first."""
 UNPINNED_BYTES: Final = 1 << 28
 """The same for their size. The latest one is always kept."""
+IDLE_RUN_S: Final = 10.0
+"""When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 
 
 class LoadError(RaySchedError):
@@ -57,6 +62,9 @@ class _Loaded:
     is_usual: bool = False
     is_original: bool = False
     """Whether an original client has registered it."""
+    run: str = ""
+    """The run of the program that has sent it; "" if it keeps no state."""
+    classes: unpickling.SentClasses = field(default_factory=list)
 
 
 class Functions:
@@ -83,6 +91,8 @@ class Functions:
         self._unpinned_limit = unpinned_limit
         self._pinned: dict[str, _Loaded] = {}
         self._others: OrderedDict[str, _Loaded] = OrderedDict()
+        self._used_s: dict[str, float] = {}
+        """When a function of each run was last called, on the monotonic clock."""
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code; in seconds of the monotonic
         clock."""
@@ -114,10 +124,17 @@ class Functions:
             else:
                 self._others[name] = loaded
                 self._remove_oldest()
+            if loaded.run not in self._used_s:
+                self._remove_earlier_runs(loaded)
         elif name in self._others:
             self._others.move_to_end(name)
         if self._programs is not None:
             self._programs.enter(loaded.program, loaded.variables)
+        if loaded.run and sources.given is not None and sources.given.run != loaded.run:
+            sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
+        if loaded.classes:
+            unpickling.restore(loaded.classes)
+        self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
 
@@ -136,6 +153,24 @@ class Functions:
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
             _, oldest = self._others.popitem(last=False)
             size -= len(oldest.body) + oldest.data_bytes
+
+    def _remove_earlier_runs(self, new: _Loaded) -> None:
+        """Free what earlier runs from the same folder have loaded, such as a model in a cache."""
+        if not new.run or new.program is None:
+            return
+        since_s, folder = time.monotonic() - IDLE_RUN_S, new.program.manifest.folder
+        idle = {run for run, used_s in self._used_s.items() if run and used_s <= since_s}
+        names = [
+            name
+            for name, loaded in self._others.items()
+            if loaded.run in idle and loaded.program and loaded.program.manifest.folder == folder
+        ]
+        for name in names:
+            del self._others[name]
+        runs = {loaded.run for loaded in (*self._others.values(), *self._pinned.values())}
+        self._used_s = {run: used_s for run, used_s in self._used_s.items() if run in runs}
+        if names:
+            gc.collect()  # modules and their functions refer to each other
 
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
@@ -195,16 +230,20 @@ class Functions:
             is_original = not value.program and not value.sources
             library = self._original_library if is_original else self._library
             programs = self._programs
-            program = None if programs is None else programs.of(value)
-            variables = _variables_of(value)
+            variables = {variable.name: variable.value for variable in value.variables}
+            run = variables.pop(RUN, b"").decode()
+            program = None if programs is None else programs.of(value, run)
             if programs is not None and not programs.is_in(program, variables):
                 if is_busy:
                     return _Loaded(body, None, program, library=library)
                 programs.enter(program, {})
             self.loading_since = time.monotonic()
-            call = self._made(value, program, library, is_original)
+            with unpickling.recording() as classes:
+                made = self._object_in(value, program, variables)
+            call = self._callable(made, library, is_original)
             if program is not None:  # the program's objects are compared without reading their bytes
-                variables = {name: program.variables[name] for name in variables.keys() & program.variables}
+                sent = program.variables.sent
+                variables = {name: sent[name] for name in variables if name in sent}
             return _Loaded(
                 body,
                 call,
@@ -215,6 +254,8 @@ class Functions:
                 value.data_bytes,
                 not hasattr(call, "is_async"),
                 is_original,
+                run,
+                classes,
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
@@ -225,10 +266,7 @@ class Functions:
         finally:
             self.loading_since = None
 
-    def _made(
-        self, value: cb.Value, program: LoadedProgram | None, library: object, keeps_state: bool
-    ) -> Callable[..., Any]:
-        made = self._object_in(value, program)
+    def _callable(self, made: Any, library: object, keeps_state: bool) -> Callable[..., Any]:
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
             cls, args = made
             given = args if isinstance(args, tuple) else (args,)
@@ -247,13 +285,15 @@ class Functions:
         made.function = cell.cell_contents = fresh(cell.cell_contents)
         return function
 
-    def _object_in(self, value: cb.Value, program: LoadedProgram | None) -> Any:
+    def _object_in(
+        self, value: cb.Value, program: LoadedProgram | None, variables: Mapping[str, bytes]
+    ) -> Any:
         if not value.named:
             return from_value(value)
         try:
             with nesting.importing():
                 if self._programs is not None:
-                    self._programs.enter(program, _variables_of(value))
+                    self._programs.enter(program, variables)
                 return loads_pickle(value.named)
         except Exception:
             # The program's modules cannot be imported here. Perhaps the function does not need all of them.
@@ -261,7 +301,3 @@ class Functions:
             if made is None or getattr(made, "__name__", "") == UNAVAILABLE:
                 raise
             return made
-
-
-def _variables_of(value: cb.Value) -> dict[str, bytes]:
-    return {variable.name: variable.value for variable in value.variables}

@@ -25,30 +25,29 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from ray_sched import reference
-from ray_sched.code import sources
+from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.serialization import own_modules, unpickling
-from ray_sched.serialization.values import loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
 
 
 class LoadedProgram:
-    """One version of a program."""
+    """One version of a program. If it has modules, each run of it is a program of its own."""
 
     def __init__(self, files: Sources, folder: Path) -> None:
-        self.files = files
         self.folder = folder
         """Where the files are unpacked."""
         self.settings = ProgramSettings()
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
+        self.files = files._replace(has_modules=bool(self.tops))
         self.modules: dict[str, ModuleType] = {}
         """Its modules, while another program has `sys.modules`."""
-        self.variables: dict[str, bytes] = {}
-        """The variables of modules that were set last, by "module:name"."""
+        self.variables = ModuleVariables()
 
 
 ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
@@ -68,7 +67,7 @@ class LoadedPrograms:
         """Waits until no task uses the present program."""
         self._folder = folder
         self._fetch = fetch
-        self._known: WeakValueDictionary[str, LoadedProgram] = WeakValueDictionary()
+        self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
         """Those of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that have the names of the current program's."""
@@ -78,18 +77,19 @@ class LoadedPrograms:
         self._path = sys.path.copy()
         sys.meta_path.insert(0, self)  # type: ignore[arg-type]
         sources.given = Sources("", b"")
+        variables.set_on_executor = self._set_variables
         own_modules.set_has_program(False)
 
-    def of(self, value: cb.Value) -> LoadedProgram | None:
+    def of(self, value: cb.Value, run: str = "") -> LoadedProgram | None:
         """Return the program of a function. Raises what `fetch` raises, and OSError if the disk is full."""
         if not value.program and not value.sources:
             return None
         digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
-        program = self._known.get(digest)
-        if program is None:
+        program = self._known.get((digest, run)) or self._known.get((digest, ""))
+        if program is None or (program.tops and program.files.run != run):
             archive = value.sources or self._fetch(value.program)
-            program = LoadedProgram(Sources(digest, archive), self._unpacked(digest, archive))
-            self._known[digest] = program
+            program = LoadedProgram(Sources(digest, archive, run=run), self._unpacked(digest, archive))
+            self._known[digest, run if program.tops else ""] = program
         return program
 
     def _unpacked(self, digest: str, archive: bytes) -> Path:
@@ -110,20 +110,16 @@ class LoadedPrograms:
     @property
     def state(self) -> ProcessState:
         """To which program the process belongs now, and with which variables: what `enter` takes."""
-        return self.current, {} if self.current is None else self.current.variables.copy()
+        return self.current, {} if self.current is None else self.current.variables.sent.copy()
 
     def is_in(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> bool:
         """Return whether `enter` would change nothing for the functions that are loaded."""
-        return program is self.current and (
-            program is None
-            or all(program.variables.get(name, value) == value for name, value in variables.items())
-        )
+        return program is self.current and (program is None or program.variables.has(variables))
 
     def enter(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
         """Give the process to a program, or to functions that come without one.
 
-        `variables` are pickled values for the program's modules, by "module:name". Raises what importing and
-        unpickling raise.
+        For `variables` see `code/variables.py`. Raises what importing and unpickling raise.
         """
         if program is not self.current:  # no system call for each call
             self.before_change()
@@ -137,12 +133,12 @@ class LoadedPrograms:
             self._settings.restore()
         self._settings.restore_in_context()
         if variables and program is not None:
-            for name, value in variables.items():
-                if program.variables.get(name) != value:
-                    self.before_change()
-                    module, _, variable = name.partition(":")
-                    setattr(unpickling.module_of(module), variable, loads_pickle(value))
-                    program.variables[name] = value
+            program.variables.set(variables, self.before_change)
+
+    def _set_variables(self, variables: Mapping[str, bytes]) -> None:
+        """Set the variables that come with an argument. The thread of its call does not hold the lock."""
+        if self.current is not None:
+            self.current.variables.set(variables)
 
     def _switch(self, program: LoadedProgram | None) -> None:
         if self.current is not None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
 import pytest
 
-from ray_sched.client.uploads.fingerprints import hash_arguments
+from ray_sched.client.uploads.fingerprints import fingerprint_of, hash_arguments
+from ray_sched.code.captured import Captured
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -85,3 +88,42 @@ def test_a_program_that_runs_again_has_the_same_hashes_unless_its_code_has_chang
         for code in (PROGRAM, f"# a comment\n{PROGRAM}", changed)
     )
     assert first == again != other
+
+
+class Rate:
+    percent = 1
+
+    def __init__(self, base: int = 0) -> None:
+        self.base = base
+
+    def of(self, x: int) -> int:
+        return self.base + x * self.percent
+
+
+def calling(function: Any) -> Any:
+    return lambda x: function(x)  # noqa: PLW0108
+
+
+@pytest.mark.parametrize(
+    ("make", "one", "other"),
+    [
+        (lambda x: partial(pow, x), 2, 5),
+        (lambda x: partial(int, base=x), 2, 5),
+        (partial, min, max),
+        (lambda x: Rate(x).of, 2, 5),
+        (lambda x: x.count, "a", "b"),
+        (itemgetter, 0, 1),
+        (calling, min, max),
+        (lambda x: partial(map, lambda y: x), 2, 5),
+    ],
+)
+def test_functions_that_carry_other_values_have_other_fingerprints(make: Any, one: Any, other: Any) -> None:
+    first, again, second = (fingerprint_of(Captured(make(value))) for value in (one, one, other))
+    assert first == again != second
+
+
+def test_the_attributes_of_a_class_are_part_of_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
+    function, argument = fingerprint_of(Captured(Rate().of)), hash_of(Rate())
+    monkeypatch.setattr(Rate, "percent", 2)
+    assert fingerprint_of(Captured(Rate().of)) != function
+    assert hash_of(Rate()) != argument

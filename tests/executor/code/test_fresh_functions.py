@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -107,11 +107,6 @@ def test_each_call_gets_the_objects_as_they_were_sent(function: Any) -> None:
     assert inspect.signature(each) == inspect.signature(function)
 
 
-def reader() -> Callable[..., Any]:
-    table = {number: str(number) for number in range(MAX_BYTES)}
-    return lambda number: table[number]
-
-
 def without_change() -> Callable[..., Any]:
     names, offset = ("a", "b"), 3
     return lambda number, scale=2: (names, len(names) * scale + offset + number)
@@ -147,7 +142,6 @@ UNCHANGED = {
     "a function that keeps its results": cached,
     "a class": Counter,
     "a method of a class": functools.partial(int, base=2),
-    "a large object, such as a model": reader(),
     "what cannot be pickled": functools.partial(next, (number for number in range(3))),
 }
 
@@ -155,6 +149,48 @@ UNCHANGED = {
 @pytest.mark.parametrize("function", UNCHANGED.values(), ids=UNCHANGED)
 def test_other_functions_are_called_as_they_are(function: Any) -> None:
     assert fresh(function) is function
+
+
+class Model(Counter):
+    loads = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.table = {number: str(number) for number in range(MAX_BYTES // 4)}
+        self.weights = np.zeros(LARGE_BYTES)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Model.loads += 1
+        vars(self).update(state)
+
+    def read(self, number: int) -> str:
+        return self.table[number]
+
+    def train(self) -> int:
+        self.weights[-1] += 1
+        return int(self.weights[-1])
+
+    def counts(self) -> Iterator[int]:
+        yield self.add()
+        yield self.add()
+
+
+@pytest.mark.parametrize("method", ["add", "train"])
+def test_calls_do_not_see_changes_of_a_large_object(method: str) -> None:
+    each = fresh(getattr(Model(), method))
+    assert [each() for _ in range(3)] == [1, 1, 1]
+
+
+def test_a_large_object_that_no_call_changes_is_not_loaded_again() -> None:
+    before, each = Model.loads, fresh(Model().read)
+    assert [each(number) for number in range(3)] == ["0", "1", "2"]
+    assert Model.loads == before
+
+
+def test_calls_that_overlap_do_not_share_a_large_object() -> None:
+    each = fresh(Model().counts)
+    assert [*zip(each(), each(), strict=True)] == [(1, 1), (2, 2)]
+    assert [*each()] == [1, 2]
 
 
 total = 0

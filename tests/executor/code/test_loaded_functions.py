@@ -11,11 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.code import sources
+from ray_sched.code import sources, variables
+from ray_sched.code.function_code import RUN
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.executing.events import CallRequest, Run
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.errors import FunctionNotFoundError
+from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.run.running import RunningFunctions
@@ -89,13 +91,14 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loaded
     """Programs in this process, which is no executor afterwards."""
     monkeypatch.setattr(sys, "meta_path", sys.meta_path.copy())
     monkeypatch.setattr(sources, "given", None)
+    monkeypatch.setattr(variables, "set_on_executor", None)
     monkeypatch.setattr(unpickling, "program_modules", None)
     programs = LoadedPrograms(tmp_path / "programs", lambda name: b"")
     yield programs
     programs.enter(None, {})
 
 
-def register_scaled(bench: Bench, **scales: int) -> None:
+def register_scaled(bench: Bench, run: str = "", /, **scales: int) -> None:
     """Register a function of one module several times, each time with another value of its variable."""
     archive, manifest = io.BytesIO(), sources.Manifest("", {"its_settings": "/"}, [], "")
     with zipfile.ZipFile(archive, "w") as files:
@@ -104,7 +107,22 @@ def register_scaled(bench: Bench, **scales: int) -> None:
     for name, scale in scales.items():
         variable = cb.Variable(name="its_settings:scale", value=pickle.dumps(scale))
         value = cb.Value(named=b"cits_settings\nscaled\n.", variables=[variable], sources=archive.getvalue())
+        if run:
+            value.variables.add(name=RUN, value=run.encode())
         bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
+
+
+def test_a_new_run_removes_the_functions_of_idle_runs(
+    bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    functions = Functions(bench.kvs.get, None, programs)
+    for run in ("first", "second", "third"):
+        register_scaled(bench, run, **{run: 1})
+    assert functions.get("first") is not functions.get("second")
+    assert functions.names() == ["first", "second"]
+    monkeypatch.setattr(loaded_functions, "IDLE_RUN_S", 0)
+    functions.get("third")
+    assert functions.names() == ["third"]
 
 
 def test_each_function_has_the_variables_with_which_it_was_registered(

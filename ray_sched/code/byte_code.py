@@ -1,0 +1,106 @@
+"""Reads from a function's byte code which variables it uses, and how."""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Iterator
+from types import CodeType
+from typing import Final, NamedTuple
+
+Path = tuple[str, ...]
+"""A variable and the attributes that are read from it: `a.b.c` is `("a", "b", "c")`."""
+
+_GLOBAL: Final = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+_ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
+_STORES: Final = ("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR")
+_IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
+
+
+class Import(NamedTuple):
+    module: str
+    """Starts with dots if the import is relative."""
+    paths: frozenset[Path]
+    """What the function reads from the module. The empty path stands for the module itself."""
+
+
+class Uses(NamedTuple):
+    """What a function uses, including the functions that are defined in it."""
+
+    global_paths: dict[str, frozenset[Path]]
+    """For each global variable, the attributes that are read. The empty path stands for any other use."""
+    local_paths: dict[str, frozenset[Path]]
+    """The same for local variables, and for those of enclosing functions."""
+    imports: list[Import]
+    stores: bool
+    """Whether it assigns to a global variable or to an attribute."""
+
+
+@functools.lru_cache(maxsize=10_000)
+def uses_of(code: CodeType) -> Uses:
+    """Return what the function with this code uses."""
+    global_paths: dict[str, frozenset[Path]] = {}
+    local_paths: dict[str, frozenset[Path]] = {}
+    imports: list[Import] = []
+    aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
+    stores = False
+    for inner in _codes_in(code):
+        steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
+        module = ""
+        for index, step in enumerate(steps):
+            kind = step.opname
+            stores |= kind in _STORES
+            if kind in _GLOBAL:
+                _add(global_paths, step.argval, _attributes(steps, index))
+            elif "LOAD_FAST" in kind or kind in ("LOAD_DEREF", "LOAD_CLASSDEREF"):
+                *others, last = _names(step)
+                _add(local_paths, last, _attributes(steps, index))
+                for name in others if kind.startswith("LOAD") else ():
+                    _add(local_paths, name, ())
+            elif kind == "IMPORT_NAME":
+                module = "." * steps[index - 2].argval + step.argval
+                imports.append(Import(module, frozenset()))
+                if steps[index - 1].argval is None:  # `import a.b` gives `a`
+                    module = module.partition(".")[0]
+                    if "." in step.argval and steps[index + 1].opname == "IMPORT_FROM":  # `import a.b as c`
+                        imports.append(Import(step.argval, frozenset({()})))
+                    else:
+                        aliases.append((module, (), _stored_in(steps[index + 1])))
+            elif kind == "IMPORT_FROM":
+                aliases.append((module, (step.argval,), _stored_in(steps[index + 1])))
+        if _IMPORTERS.intersection(inner.co_names):
+            imports += [
+                Import(text, frozenset({()}))
+                for text in inner.co_consts
+                if isinstance(text, str) and all(part.isidentifier() for part in text.split("."))
+            ]
+    for module, start, name in aliases:
+        imports.append(Import(module, frozenset(start + path for path in local_paths.get(name, [()]))))
+    return Uses(global_paths, local_paths, imports, stores)
+
+
+def _codes_in(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes_in(constant)
+
+
+def _add(paths: dict[str, frozenset[Path]], name: str, path: Path) -> None:
+    paths[name] = paths.get(name, frozenset()) | {path}
+
+
+def _attributes(steps: list[dis.Instruction], index: int) -> Path:
+    end = index + 1
+    while steps[end].opname in _ATTRIBUTE:
+        end += 1
+    return tuple(step.argval for step in steps[index + 1 : end])
+
+
+def _names(step: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables of an instruction. Since Python 3.13, it may have two."""
+    return step.argval if isinstance(step.argval, tuple) else (step.argval,)
+
+
+def _stored_in(step: dis.Instruction) -> str:
+    return _names(step)[0] if step.opname.startswith(("STORE_FAST", "STORE_DEREF")) else ""

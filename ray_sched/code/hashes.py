@@ -1,0 +1,77 @@
+"""Hashes that are the same for equal values in all processes. Pickles of equal values often differ."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from ray_sched import pickling
+from ray_sched.code.captured import CACHED, HasFunction, is_imported, parts_of
+from ray_sched.core.calls.destination import SHARED_VALUES
+
+
+def hash_of(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> str:
+    """Return the hash of a value. Raises what pickling it raises.
+
+    Classes and modules count by their names, and so do functions that executors import. `on_code` is called
+    with each function and class.
+    """
+    is_short = type(value) in (str, bytes) and len(value) < 1000
+    if is_short or type(value) in (int, float, complex, bool, type(None)):
+        return f"{type(value).__name__} {value!r}"
+    hashing = _Hashing(on_code)
+    hashing.dump(value)
+    return hashing.hash.hexdigest()
+
+
+def describe_code(code: CodeType) -> str:
+    """Return a text that says what byte code does. Comments and line numbers do not change it."""
+    return repr([*_parts(code)])
+
+
+def _parts(code: CodeType) -> Iterator[Any]:
+    yield code.co_code
+    yield code.co_names, code.co_varnames, code.co_freevars, code.co_flags
+    for constant in code.co_consts:
+        yield [*_parts(constant)] if isinstance(constant, CodeType) else hash_of(constant)
+
+
+class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles without the order of sets, the ids of classes, and the identity of strings."""
+
+    def __init__(self, on_code: Callable[[Any], None]) -> None:
+        self.hash = hashlib.sha256()
+        self._on_code = on_code
+        super().__init__(self, 5, buffer_callback=lambda buffer: self.write(buffer.raw()))
+
+    def write(self, part: bytes | memoryview) -> None:
+        self.hash.update(part)
+
+    def persistent_id(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind is str:
+            # The key of a shared value ends with the value's hash.
+            return f"shared {obj.rpartition('/')[2]}" if obj.startswith(SHARED_VALUES) else f"str {obj}"
+        if issubclass(kind, (set, frozenset)):
+            return sorted(hash_of(item, self._on_code) for item in obj)
+        if issubclass(kind, ModuleType):
+            return f"module {obj.__name__}"
+        if issubclass(kind, (type, FunctionType)):
+            self._on_code(obj)
+            if kind is not FunctionType or is_imported(obj) or pickling.home_of(obj):
+                return f"{obj.__module__}.{obj.__qualname__}[]"
+        return None
+
+    def reducer_override(self, obj: Any) -> Any:
+        # The parts are the state, because a function may refer to itself.
+        if type(obj) is FunctionType:
+            return str, (obj.__module__, obj.__qualname__, describe_code(obj.__code__)), parts_of(obj)
+        if type(obj) is CACHED:
+            return str, (), [obj.__wrapped__]
+        if issubclass(type(obj), HasFunction) and obj.function is not None:  # its name depends on the run
+            return str, (), [obj.function]
+        return NotImplemented

@@ -1,0 +1,154 @@
+"""Sends the values that the program's modules, classes and functions have now.
+
+Executors import the program's modules from their source files. So what the program has set since, as in
+`settings.debug = True`, travels with the function or the argument that uses it. Each variable is a name (see
+`Place`) and a pickle, or one of the marks below. `executor/code/module_variables.py` sets them.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import pickle
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from ray_sched import pickling
+from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
+from ray_sched.code.hashes import hash_of
+from ray_sched.code.large_variables import Piece, Pieces
+from ray_sched.serialization import unpickling
+from ray_sched.serialization.values import PROTOCOL
+
+DEFINED: Final = b"."
+"""The value is what the source file defines. For a cached function, a hash of its variables follows."""
+SAME_AS: Final = b"="
+"""The value is the same object as that of the variable whose name follows."""
+MEMBERS: Final = b"#"
+"""The names follow of all variables that are sent for a class or function. The others are as imported."""
+NOT_SENT: Final = b"!"
+"""The value cannot be sent. The name of its type follows, and its hash if it is only too large."""
+
+MAX_BYTES: Final = 100_000_000
+MAX_ARGUMENT_BYTES: Final = 1 << 16
+"""The limit for a variable that travels with an argument, and therefore with each call."""
+
+set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
+"""Sets the variables that come with an argument. It is None unless this process is an executor."""
+
+
+def _homes(captured: Captured) -> dict[int, Place]:
+    """Return one variable for each object whose identity matters, by the object's id."""
+    places = sorted(captured.variables, key=lambda place: (bool(place.owner), place), reverse=True)
+    return {
+        id(value): place
+        for place in places
+        if type(value := captured.variables[place]) not in CONSTANTS
+        and not is_code(value)
+        and not is_defined_at(place, value)
+        and not pickling.installed_variable(value)
+    }
+
+
+def references_of(captured: Captured, sent: Mapping[str, bytes]) -> pickling.References:
+    """Return the objects that a function's pickle refers to by name, because they are sent as variables."""
+    return {
+        key: (place.module, place.name)
+        for key, place in _homes(captured).items()
+        if not place.owner and sent[str(place)][:1] != NOT_SENT
+    }
+
+
+def pickle_variables(
+    captured: Captured, large: list[Piece] | None = None, max_bytes: int = MAX_BYTES
+) -> dict[str, bytes]:
+    """Return the variables by name. Large pieces of their pickles are added to `large`, if that is given."""
+    homes = _homes(captured)
+    sent: dict[Place, bytes] = {}
+    members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
+    for place in sorted(captured.variables):
+        value = captured.variables[place]
+        if place.owner:
+            members[place._replace(name="")].append(place.name)
+        if (home := homes.get(id(value), place)) != place:
+            sent[place] = SAME_AS + str(home).encode()
+        elif is_defined_at(place, value):
+            sent[place] = DEFINED
+        else:
+            sent[place] = _pickled(value, large, max_bytes)
+    for function in captured.cached:
+        if (cached := pickling.home_of(function)) and "." not in cached[1]:
+            used = sorted(Captured(function).variables.keys() & sent.keys())
+            pickles = [sent[homes.get(id(captured.variables.get(place)), place)] for place in used]
+            values = b"".join(each for each in pickles if each[:1] != DEFINED)
+            sent[Place(cached[0], "", cached[1])] = DEFINED + hashlib.sha256(values).digest()[:8]
+    sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
+    return {str(place): value for place, value in sent.items()}
+
+
+def _pickled(value: Any, large: list[Piece] | None, max_bytes: int) -> bytes:
+    own: list[Piece] = []
+    not_sent = NOT_SENT + type(value).__name__.encode()
+    try:
+        file = None if large is None else Pieces(own)
+        body, _ = pickling.dumps_by_name(pickling.installed_variable(value) or value, PROTOCOL, file=file)
+        if len(body) + sum(len(piece.content) for piece in own) > max_bytes:
+            return not_sent + b" " + hash_of(value).encode()
+    except Exception:  # for example, a lock
+        return not_sent
+    if large is not None:
+        large += own
+    return body
+
+
+class _ArgumentVariables:
+    """The variables that the functions and classes in an argument use."""
+
+    def __init__(self, code: tuple[Any, ...]) -> None:
+        self._code = code
+        self._read()
+
+    def _read(self) -> None:
+        # The pickler also meets the modules that a function of the script refers to. The walk knows which
+        # of their variables that function uses.
+        captured = Captured(*[each for each in self._code if callable(each)])
+        reached = {id(value) for _, value in captured.values}
+        if modules := [each for each in self._code if not callable(each) and id(each) not in reached]:
+            captured = Captured(*captured.roots, *modules)
+        sent = pickle_variables(captured, max_bytes=MAX_ARGUMENT_BYTES)
+        mutable = [
+            (value, sent[str(place)])
+            for place, value in captured.variables.items()
+            if type(value) not in CONSTANTS and not is_code(value) and sent[str(place)][:1] == pickle.PROTO
+        ]
+        prefix = pickling.call_before(_set, pickle.dumps(sent, PROTOCOL))
+        self._latest = captured, mutable, (prefix, references_of(captured, sent))
+
+    def current(self) -> tuple[bytes, pickling.References]:
+        """Return the start of a pickle that sets the variables, and the references to them."""
+        captured, mutable, _ = self._latest
+        if not captured.is_same() or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in mutable):
+            self._read()
+        return self._latest[2]
+
+
+@functools.lru_cache(maxsize=100)
+def _of_argument(code: tuple[Any, ...]) -> _ArgumentVariables:
+    return _ArgumentVariables(code)
+
+
+def _variables_for(code: tuple[Any, ...]) -> tuple[bytes, pickling.References]:
+    if unpickling.program_modules is not None:
+        return b"", {}  # an executor also pickles results, which must not change their reader's variables
+    if any("<" in getattr(each, "__qualname__", "") for each in code):  # closures would fill the cache
+        return _ArgumentVariables(code).current()
+    return _of_argument(code).current()
+
+
+def _set(pickled: bytes) -> None:
+    """Set the variables of an argument. Pickles refer to this function by its name."""
+    if set_on_executor is not None:
+        set_on_executor(pickle.loads(pickled))
+
+
+pickling.variables_for = _variables_for

@@ -1,0 +1,78 @@
+"""A client and an executor without a group: a program's calls go through pipes to another process.
+
+A program of a test imports `call` from here. This file is the executor when it is run.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from ray_sched.client.functions import plain
+from ray_sched.client.uploads.registration import LatestFunctions, Registration
+from ray_sched.code import sources
+from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.serialization.values import dumps, loads
+
+_bodies: dict[str, bytes] = {}
+_session: Any = SimpleNamespace(
+    has_only_ours=True,
+    register_program=lambda message: None,
+    register_message=lambda message: _bodies.update({message.name: message.body}),
+    calls=SimpleNamespace(renewals=SimpleNamespace(number=0)),
+)
+_latest = LatestFunctions(lambda function, captured: Registration(_session, function, None, plain, captured))
+
+
+def call(function: Any, *args: Any) -> Any:
+    """Return a function's result from the executor whose pipes this program has inherited."""
+    name = _latest.of(function).register()
+    requests, replies = _pipes()
+    arguments = [dumps(argument, by_name=True) for argument in args]
+    pickle.dump((name, _bodies[name], sources.current().archive, arguments), requests)
+    requests.flush()
+    error, result = pickle.load(replies)
+    assert not error, error
+    return loads(result)
+
+
+def sent() -> bytes:
+    """Return the bodies of all functions that were sent."""
+    return b"".join(_bodies.values())
+
+
+@functools.cache
+def _pipes() -> tuple[Any, Any]:
+    return os.fdopen(int(sys.argv[1]), "wb"), os.fdopen(int(sys.argv[2]), "rb")
+
+
+def start(errors: Any, **options: Any) -> subprocess.Popen[bytes]:
+    command = [sys.executable, __file__]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, **options)
+
+
+def _serve(folder: Path) -> None:
+    archive = b""
+    functions = Functions(lambda key: None, None, LoadedPrograms(folder, lambda name: archive))
+    while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
+        name, body, archive, arguments = pickle.load(sys.stdin.buffer)
+        try:
+            reply = "", dumps(functions.get(name, 0, body)(None, *map(loads, arguments)), by_name=True)
+        except Exception:
+            reply = traceback.format_exc(), b""
+        pickle.dump(reply, sys.stdout.buffer)
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        _serve(Path(temporary))

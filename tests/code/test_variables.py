@@ -1,0 +1,278 @@
+"""A call sees the values that the program had when it made the call, however its function refers to them."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.code import executor_process
+from tests.waiting import WAIT_S
+
+FRAMEWORK = """
+class LazySettings:
+    secret = None
+    def __getattr__(self, name):
+        raise RuntimeError("the settings are not configured")
+settings = LazySettings()
+"""
+MODULES = {
+    "settings.py": """
+import contextlib, functools, threading
+scale, offset, names, connection, table = 1, 0, [], None, bytes(100_000)
+UNSET, lock = object(), threading.Lock()
+class Missing: pass
+MISSING = Missing()
+
+def scaled(x): return x * scale
+def is_unset(x=UNSET, *, y=MISSING): return x is UNSET and y is MISSING
+def listed(given=names): return given, given is names
+def connected(): return connection is not None
+def first(): return table[0]
+def by_name(name): return globals()[name]
+@functools.cache
+def cached(x): return x * scale
+@contextlib.contextmanager
+def managed(): yield scale
+@functools.singledispatch
+def dispatched(x): return 0
+@dispatched.register
+def _(x: int): return x * scale
+
+class Config:
+    rate = 0
+    @classmethod
+    def get(cls): return cls.rate
+class Special(Config): pass
+def rate(): return Config.rate
+
+class Scaler:
+    def apply(self, x): return x * scale
+    __call__ = apply
+    @property
+    def value(self): return scale
+    @functools.cached_property
+    def once(self): return scale
+
+def adjustable(function):
+    factor = 1
+    @functools.wraps(function)
+    def wrapper(): return function() * factor + wrapper.extra
+    def adjust(value):
+        nonlocal factor
+        factor = value
+    wrapper.adjust, wrapper.extra = adjust, 0
+    return wrapper
+@adjustable
+def one(): return 1
+""",
+    "steps.py": """
+import settings
+from settings import names
+def inner(x): return x + settings.offset
+def outer(x): return inner(x * settings.scale)
+def shares(): return names, names is settings.names
+def late():
+    from settings import scale
+    import settings as other
+    return scale, other.offset
+""",
+    "loading.py": "import functools\n@functools.cache\ndef load(): return open('data.txt').read()",
+    "views.py": "from framework.conf import settings\ndef secret(): return settings.secret",
+}
+START = """
+import functools, importlib, settings, steps
+from executor_process import call, sent
+def same(function, *args):
+    there, here = call(function, *args), function(*args)
+    assert there == here, (function, there, here)
+def apply(function, *args): return function(*args)
+"""
+WAYS = """
+class Holder:
+    def __init__(self, held): self.held = held
+    def get(self): return self.held.scale
+def entered():
+    with settings.managed() as value: return value
+def closure(module): return lambda: module.scale
+handlers = {"a": [settings.scaled]}
+ways = [
+    (settings.Scaler().apply, 2), (settings.Scaler(), 2), (functools.partial(settings.scaled, 2),),
+    (apply, settings.scaled, 2), (apply, settings.Scaler().apply, 2), (apply, lambda: settings.scale),
+    (getattr, settings.Scaler(), "value"), (lambda: settings.Scaler().once,), (getattr, settings, "scale"),
+    (lambda name: getattr(settings, name), "scale"), (settings.by_name, "scale"), (Holder(settings).get,),
+    (lambda: "{0.scale}".format(settings),), (lambda: importlib.import_module("settings").scale,),
+    (entered,), (settings.dispatched, 2), (closure(settings),), (lambda: handlers["a"][0](2),), (steps.late,),
+]
+for way in ways:
+    for settings.scale in (10, 20, 10, 1):
+        same(*way)
+"""
+PROGRAMS = {
+    "every way to a variable": WAYS,
+    "two functions use one module": "settings.scale, settings.offset = 10, 5\nsame(steps.outer, 2)",
+    "a cached function": """
+for settings.scale in (10, 20):
+    assert call(settings.cached, 2) == 2 * settings.scale
+""",
+    "attributes of a module's class": """
+for settings.Config.rate in (1, 2, 3, 1):
+    same(settings.rate), same(settings.Special.get), same(getattr, settings.Config(), "rate")
+settings.Special.rate = 7
+same(settings.Special.get)
+del settings.Special.rate
+same(settings.Special.get)
+""",
+    "attributes of the script's class": """
+class Config: rate = 0
+def rate(): return Config.rate, hasattr(Config, "extra")
+for Config.rate in (1, 2, 3, 1):
+    same(rate)
+Config.extra = True
+same(rate)
+del Config.extra
+same(rate)
+""",
+    "a local class with the name of a module's class": """
+def make():
+    class Config: rate = 9
+    Config.__module__ = "settings"
+    return Config()
+same(getattr, make(), "rate")
+""",
+    "sentinels": """
+from settings import UNSET
+OWN = object()
+def own(x=OWN): return x is OWN
+same(own), same(settings.is_unset), same(lambda: settings.is_unset(UNSET))
+same(apply, lambda: settings.is_unset(UNSET)), same(apply, own), same(apply, settings.is_unset)
+same(lambda x=UNSET: x is settings.UNSET)
+""",
+    "one object with several names": """
+for name in "ab":
+    settings.names.append(name)
+    same(steps.shares), same(settings.listed), same(apply, steps.shares)
+""",
+    "patches and their end": """
+from unittest import mock
+for result in (5, 6):
+    with mock.patch("steps.inner", lambda x: result), mock.patch("settings.Scaler.apply", lambda *_: result):
+        same(steps.outer, 1), same(settings.Scaler().apply, 1), same(lambda: settings.Scaler().apply(1))
+same(steps.outer, 1), same(lambda: settings.Scaler().apply(1))
+""",
+    "the state of a decorator": """
+same(settings.one)
+settings.one.adjust(3)
+same(settings.one)
+settings.one.extra = 4
+same(settings.one)
+""",
+    "a constant becomes a list": """
+same(settings.scaled, 2)
+settings.scale = [1]
+same(settings.scaled, 2)
+settings.scale.append(2)
+same(settings.scaled, 2)
+""",
+    "an original executor can read an argument": """
+import subprocess, sys
+from ray_sched.serialization.values import to_value
+read = "import pickle, sys; sys.modules['ray_sched'] = None; assert pickle.load(sys.stdin.buffer)(2) == 2"
+subprocess.run([sys.executable, "-c", read], input=to_value(settings.scaled, by_name=True).body, check=True)
+""",
+    "unused variables stay at home": """
+settings.offset = "a password"
+same(lambda: settings.scale), same(settings.scaled, 1)
+assert b"a password" not in sent()
+""",
+    "objects of installed packages": """
+import views
+from framework.conf import settings as framework
+framework.secret = "a secret key"
+assert call(views.secret) is call(lambda: framework.secret) is call(lambda: views.settings.secret) is None
+assert b"a secret key" not in sent()
+""",
+}
+
+
+class Machine:
+    """An executor, and the programs that use it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, packages = folder / "program", folder / "site-packages"
+        (packages / "framework").mkdir(parents=True)
+        (packages / "framework/__init__.py").write_text("")
+        (packages / "framework/conf.py").write_text(FRAMEWORK)
+        shutil.copy(executor_process.__file__, packages)
+        self.folder.mkdir()
+        for name, source in MODULES.items():
+            (self.folder / name).write_text(source)
+        self._environment = {"PYTHONPATH": str(packages)}
+        self._errors = folder / "errors.txt"
+        with self._errors.open("w") as errors:
+            self.executor = executor_process.start(errors, env=self._environment)
+
+    def run(self, source: str) -> str:
+        """Run a program, and return the warnings of the executor."""
+        assert self.executor.stdin and self.executor.stdout
+        pipes = self.executor.stdin.fileno(), self.executor.stdout.fileno()
+        before = len(self._errors.read_text())
+        done = subprocess.run(
+            [sys.executable, "-c", source, *map(str, pipes)],
+            cwd=self.folder,
+            env=self._environment,
+            pass_fds=pipes,
+            capture_output=True,
+            text=True,
+            timeout=10 * WAIT_S,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return self._errors.read_text()[before:]
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
+    made = Machine(tmp_path_factory.mktemp("variables"))
+    with made.executor:
+        yield made
+
+
+@pytest.mark.parametrize("source", PROGRAMS.values(), ids=PROGRAMS)
+def test_program(machine: Machine, source: str) -> None:
+    assert machine.run(START + source) == ""
+
+
+@pytest.mark.parametrize(
+    "define",
+    ["from loading import load", MODULES["loading.py"]],
+    ids=["in a module", "in the script"],
+)
+def test_a_cache_lasts_for_one_run_of_a_program(machine: Machine, define: str) -> None:
+    source = """
+from executor_process import call
+content = open("data.txt").read()
+assert call(load) == content
+open("data.txt", "w").write(content + "more")
+assert call(load) == content
+"""
+    (machine.folder / "data.txt").write_text("old")
+    for _ in range(2):
+        machine.run(define + source)
+
+
+def test_a_value_that_cannot_be_sent_gives_a_warning(machine: Machine) -> None:
+    source = """
+same(apply, settings.first)
+settings.connection, settings.table = settings.lock, b"1" * 100_000
+call(settings.connected), call(apply, settings.first)
+same(settings.first)
+same(lambda function: (settings.table[0], function()), settings.first)
+"""
+    warnings = machine.run(START + source)
+    assert warnings.count("settings:connection cannot be pickled") == 1
+    assert warnings.count("settings:table is too large") == 1
