@@ -106,12 +106,12 @@ class Client(StoredValues, concurrent.futures.Executor):
         kvs: KvsClient,
         *,
         timeout_s: float,
-        is_legacy: bool = False,
+        is_original: bool = False,
         reopen: Callable[[str, float], Client] | None = None,
     ) -> None:
-        """`is_legacy`: the scheduler is the original Cloudburst's. `reopen` unpickles the client, from the
+        """`is_original`: the scheduler is the original Cloudburst's. `reopen` unpickles the client, from the
         host and `timeout_s`."""
-        super().__init__(connection, kvs, timeout_s=timeout_s, is_legacy=is_legacy)
+        super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
         self._reopen = reopen
         self.is_shared = False
         """Whether the functions of an executor share this client, so that none of them may close it."""
@@ -335,10 +335,7 @@ class Client(StoredValues, concurrent.futures.Executor):
             assert client.future(id).result() == 9
             ```
         """
-        name = check_name("a call", id_or_key)
-        return self.calls.of_id_or_key(name) or self._found_calls.future(
-            name, self.timeout_or_default(timeout_s)
-        )
+        return self.calls.find(check_name("a call", id_or_key), self.timeout_or_default(timeout_s))
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
@@ -520,7 +517,6 @@ class Client(StoredValues, concurrent.futures.Executor):
         self._is_shut_down = True
         self._shared.close()
         self.calls.close()
-        self._found_calls.close()
         self._connection.close()
         self._kvs.close()
         if self.group is not None:

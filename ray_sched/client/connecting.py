@@ -19,6 +19,7 @@ from ray_sched.runtime import nesting
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
+from ray_sched.wire.message_types import OWNS_CALLS
 from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
 
@@ -110,10 +111,15 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     except BaseException:
         connection.close()
         raise
-    client = Client(connection, kvs, timeout_s=timeout_s, is_legacy=group is None, reopen=reconnect)
+    client = Client(
+        connection,
+        kvs,
+        timeout_s=timeout_s,
+        is_original=OWNS_CALLS not in (group or "").split(),
+        reopen=reconnect,
+    )
     client.calls.shows_prints = True
-    client.calls.sends_batches = bool(group)
-    client.has_only_ours = ONLY_OURS in (group or "").split()
+    client.has_only_ours = ONLY_OURS in (group or "").split() and not client.is_original
     if client.has_only_ours and own_keys is None and not relay_port:
         client.calls.large_values.allow_transfers(local_ip)
     if nesting.home is None:  # else the calls belong to the programs that call functions here

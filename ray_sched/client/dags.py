@@ -190,7 +190,7 @@ class RemoteDag(Generic[P, R]):
         }
         options = self._options
         if options.key is not None:
-            options = replace(options, meaning=registration.fingerprint)
+            options = replace(options, fingerprint=registration.fingerprint)
         return self._client.calls.call_dag(
             name,
             arguments,

@@ -16,7 +16,6 @@ from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.captured import HasFunction
 from ray_sched.code.function_code import is_async, is_generator
-from ray_sched.core.catalog.registry import SEVERAL
 from ray_sched.errors import RaySchedError
 from ray_sched.pickling import by_value
 
@@ -140,19 +139,6 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             self._client, self._name, self._consistency, options=options, function=self.function
         )
 
-    def many(self) -> Callable[..., Future[Any]] | None:
-        """Return what calls `executor.run.calling.call_several`; None if each call has to be one by
-        itself."""
-        options = self._options
-        if (
-            options.retries
-            or options.key is not None
-            or options.time_limit_s is not None
-            or is_async(self.function)
-        ):
-            return None
-        return None if self._client.is_legacy else lambda *args: self._call(args, suffix=SEVERAL)
-
     def __call__(self, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the function on an executor."""
         if (trace := tracing.current()) is not None:
@@ -204,7 +190,6 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         consistency: str | None = None,
         timeout_s: float | None = None,
         items: Items | None = None,
-        suffix: str = "",
     ) -> Future[R]:
         client = self._client
         try:
@@ -215,9 +200,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return client.failed(qualified_name(self.function), error)
         options = self._options
         if options.key is not None and isinstance(self._name, Registration):
-            options = replace(options, meaning=self._name.fingerprint)
+            options = replace(options, fingerprint=self._name.fingerprint)
         return client.calls.call_function(
-            name + suffix,
+            name,
             args,
             keywords,
             options=options,

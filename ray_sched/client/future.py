@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from ray_sched.errors import BadMessageError, TimedOutError, why_command
+from ray_sched.errors import BadMessageError, KeyMissingError, NotRunningError, TimedOutError, why_command
 from ray_sched.kvs.lattices import (
     Lattice,
     OrderedSetLattice,
@@ -74,6 +74,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         host: str,
         receive_until: Callable[[Callable[[], bool], float | None], None] = lambda is_done, timeout_s: None,
         cancel: Callable[[Future[Any], bool], bool] = lambda future, force: False,
+        is_running: Callable[[Future[Any]], bool] = lambda future: False,
     ) -> None:
         """`what` names the call in errors. For the functions see `Connection.receive_until` and `Calls`.
 
@@ -85,13 +86,14 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         self._state, self._result, self._exception = PENDING, None, None
         self._receive_until = receive_until
         self._cancel = cancel
+        self._is_running = is_running
         self._host = host
         self.what = what
         self.number = next(self.numbers)
         self.id = id
         """The call's id."""
         self.key = key
-        """The key at which the result is stored; None if the executor sends it to this client."""
+        """The key at which the result is stored; None if it is sent to this client."""
         self.file: object = None
         """Keeps the result's file in shared memory."""
         self._outcome: tuple[Any, BaseException | None] | None = None
@@ -171,6 +173,11 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             concurrent.futures.wait([self], timeout_s)
         return self._has_ended()
 
+    def running(self) -> bool:
+        """Return whether an executor has the call, so that `cancel` needs `force`. This asks the
+        scheduler."""
+        return not self._has_ended() and self._is_running(self)
+
     def cancel(self, force: bool = False) -> bool:
         """Cancel the call if no executor has it yet.
 
@@ -246,7 +253,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def _wait_for_outcome(self, timeout: float | None) -> tuple[Any, BaseException | None]:
         if self._outcome is None:
             error = self._exception if self._state == FINISHED else self._wait(timeout)
-            self._outcome = self._decode(self._received()) if error is None else (None, error)
+            try:
+                self._outcome = self._decode(self._received()) if error is None else (None, error)
+            except (KeyMissingError, NotRunningError) as missing:  # the store does not have it
+                self._outcome = None, missing
         return self._outcome
 
     def _decode(self, received: bytes | Lattice) -> tuple[Any, BaseException | None]:

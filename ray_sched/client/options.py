@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TypedDict
 
 from ray_sched.errors import BadMessageError
-from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import calls_pb2 as pb
 
 
 class Changes(TypedDict, total=False):
@@ -26,7 +26,7 @@ class Options:
     """How a call is run. The constructor raises BadMessageError for a value that is not allowed."""
 
     retries: int = 0
-    """How often the call is repeated after an error (see `retries.py`)."""
+    """How often the call is repeated after an error."""
     retry_on: tuple[type[BaseException], ...] = (Exception,)
     """The errors after which it is repeated."""
     time_limit_s: float | None = None
@@ -35,8 +35,8 @@ class Options:
     """Of the waiting calls, most of those with a higher number go first."""
     key: str | None = None
     """Calls with the same key and arguments run once and share the result for an hour."""
-    meaning: str = ""
-    """With `key`: what the function does (see `meaning.py`). Not for users."""
+    fingerprint: str = ""
+    """With `key`: what the function does (see `uploads/fingerprints.py`). Not for users."""
     detached: bool = False
     """The call goes on if its program dies, and its result is kept."""
     executor: str | None = None
@@ -67,15 +67,17 @@ class Options:
                 raise TypeError(f"there is no option {name!r}: use {', '.join(_ALLOWED)}")
         return replace(self, **changes)  # type: ignore[arg-type]
 
-    def put_into(self, message: cb.FunctionCall | cb.DagCall) -> None:
-        if self.time_limit_s is not None:
-            message.time_limit_ms = int(self.time_limit_s * 1000)
-        if self.executor is not None and isinstance(message, cb.FunctionCall):
-            message.kind = self.executor
-        if self.priority:
-            message.priority = self.priority
-        if self.key is not None:
-            message.once, message.meaning = self.key, self.meaning
+    def message(self) -> pb.CallOptions:
+        errors = [f"{error.__module__}:{error.__qualname__}" for error in self.retry_on] or ["none"]
+        return pb.CallOptions(
+            retries=min(self.retries, 2**32 - 1),
+            retry_on=errors if self.retries else (),
+            time_limit_ms=int((self.time_limit_s or 0) * 1000),
+            priority=self.priority,
+            key=self.key,
+            detached=self.detached,
+            kind=self.executor,
+        )
 
 
 _ALLOWED: Final = {

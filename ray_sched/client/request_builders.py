@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, Final
 
 from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError
-from ray_sched.runtime import nesting
 from ray_sched.serialization.values import dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import check_name, delimited
 
 CONSISTENCIES: Final = {"normal": cb.NORMAL, "single": cb.SINGLE, "multi": cb.MULTI}
-_ID: Final = cb.FunctionCall.ID_FIELD_NUMBER
-_ARGUMENTS: Final = cb.FunctionCall.ARGUMENTS_FIELD_NUMBER
 _VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
 
 
@@ -111,95 +107,51 @@ def check_replicas(dag: str, number: Any) -> int:
     return number
 
 
-def build_call(
-    what: str,
-    name: str,
-    args: Sequence[Any],
-    needs: ArgumentDependencies,
-    keywords: Mapping[str, Any] | None = None,
-    *,
-    id: str = "",
-    reply_to: str = "",
-    response_key: str = "",
-    consistency: str = "normal",
-    shares: bool = False,
-) -> cb.FunctionCall:
-    """Return the message of a call. For `what`, `needs` and `shares` see `add_arguments`.
-
-    Raises BadMessageError.
-    """
-    check_name("a function", name)
-    call = cb.FunctionCall(
-        name=name,
-        id=id,
-        reply_to=reply_to,
-        response_key=response_key,
-        consistency=check_consistency(consistency),
-        depth=nesting.depth_of_calls(),
-    )
-    by_name = is_private(name)
-    add_arguments(call.arguments, what, args, needs, shares, by_name)
-    if keywords:
-        add_arguments(call.arguments, what, [*keywords.values()], needs, shares, by_name)
-        call.arguments.keywords.extend(keywords)
-        for value in call.arguments.values[len(args) :]:
-            value.whole = True
-    return call
-
-
-def build_small_call(
-    name: str, args: Sequence[Any], id: str, common: tuple[str, str, int, str]
-) -> bytes | None:
-    """Return a serialized call without a message object; None unless all arguments are numbers or short
-    texts.
-
-    `common` has the fields `reply_to`, `consistency`, `prints` and `origin`.
-    """
+def small_arguments(args: Sequence[Any]) -> bytes | None:
+    """Return serialized `Arguments` without a message object; None unless all are numbers or short texts."""
     values = b""
     for argument in args:
         if (value := dumps_small(argument)) is None:
             return None
         values += delimited(_VALUES, value)
-    head = _head(name, nesting.depth_of_calls(), common)
-    return b"".join((head, delimited(_ARGUMENTS, values), delimited(_ID, id.encode())))
+    return values
 
 
-@lru_cache(maxsize=1024)
-def _head(name: str, depth: int, common: tuple[str, str, int, str]) -> bytes:
-    reply_to, consistency, prints, origin = common
-    call = build_call("", name, (), ArgumentDependencies(), reply_to=reply_to, consistency=consistency)
-    call.depth, call.prints, call.arguments.origin = depth, prints, origin
-    return call.SerializeToString()
+def build_arguments(
+    what: str,
+    name: str,
+    args: Sequence[Any],
+    keywords: Mapping[str, Any] | None,
+    needs: ArgumentDependencies,
+    shares: bool,
+) -> cb.Arguments:
+    """Return the arguments of a function. For `what`, `needs` and `shares` see `add_arguments`.
+
+    Raises BadMessageError.
+    """
+    arguments, by_name = cb.Arguments(), is_private(name)
+    add_arguments(arguments, what, args, needs, shares, by_name)
+    if keywords:
+        add_arguments(arguments, what, [*keywords.values()], needs, shares, by_name)
+        arguments.keywords.extend(keywords)
+        for value in arguments.values[len(args) :]:
+            value.whole = True
+    return arguments
 
 
 def build_dag_call(
     name: str,
     args: Mapping[str, Sequence[Any]],
     needs: ArgumentDependencies,
-    continuation: Continuation | None = None,
-    *,
-    id: str = "",
-    reply_to: str = "",
-    output_key: str = "",
-    consistency: str = "normal",
-    client_id: str = "",
-    shares: bool = False,
+    continuation: Continuation | None,
+    following: cb.DagCall,
+    shares: bool,
 ) -> cb.DagCall:
-    """As `build_call`, for a DAG. The result of the last continuation goes to `output_key`."""
-    common: dict[str, Any] = {
-        "id": id,
-        "reply_to": reply_to,
-        "output_key": output_key,
-        "consistency": check_consistency(consistency),
-        "client_id": client_id,
-        "depth": nesting.depth_of_calls(),
-    }
-    call = first = cb.DagCall(**common)
+    """As `build_arguments`, for a DAG and its continuations. These get the fields of `following`."""
+    call = first = cb.DagCall()
     while True:
-        check_name("a DAG", name)
         if not isinstance(args, Mapping):
             raise BadMessageError(f"DAG {name!r}: give arguments as {{function: [argument, ...]}}")
-        call.name = name
         for function, given in args.items():
             check_name(f"DAG {name!r}: a function", function)
             what = f"DAG {name!r}, function {function!r}"
@@ -210,11 +162,11 @@ def build_dag_call(
             raise BadMessageError(
                 f"DAG {name!r}: {continuation!r} is not a Continuation: give Continuation(dag, args)"
             )
-        name, args = continuation.name, continuation.args
+        name, args = check_name("a DAG", continuation.name), continuation.args
         call.continuation.name = name
         call = call.continuation.call
-        call.CopyFrom(cb.DagCall(**common))
-        continuation = continuation.continuation
+        call.CopyFrom(following)
+        call.name, continuation = name, continuation.continuation
 
 
 def check_consistency(name: str) -> cb.ConsistencyType:

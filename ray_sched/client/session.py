@@ -55,15 +55,17 @@ _Names = list[str]  # inside the class, `list` is a method
 class Session:
     """Registers functions and DAGs, and calls them. Thread-safe."""
 
-    def __init__(self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_legacy: bool) -> None:
-        """`is_legacy`: the scheduler is the original Cloudburst's."""
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
+    ) -> None:
+        """`is_original`: the scheduler is the original Cloudburst's."""
         self._connection = connection
         self._kvs = kvs
         self._timeout_s = timeout_s
-        self.is_legacy = is_legacy
+        self.is_original = is_original
         self.has_only_ours = False
         """Whether the group had no original executor or store when this client connected."""
-        self.calls = Calls(connection, kvs, is_legacy=is_legacy)
+        self.calls = Calls(connection, kvs, is_original=is_original)
         self._registered_at: dict[tuple[int, str], float] = {}
         """For functions that expire, by the number of the renewal and the name."""
 
@@ -93,7 +95,7 @@ class Session:
         body = message.body  # protobuf copies it each time
         # Callbacks must not wait for the store.
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        is_large = len(body) > PART_BYTES and not self.is_legacy and not is_in_callback
+        is_large = len(body) > PART_BYTES and not self.is_original and not is_in_callback
         if is_large and is_constant:  # the scheduler would only store it
             self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
         else:
@@ -112,7 +114,7 @@ class Session:
 
     def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
         """Upload the source files that a function needs, unless that was done a short time ago."""
-        if message.program and not self.is_legacy and not self._is_registered(message.program):
+        if message.program and not self.is_original and not self._is_registered(message.program):
             self.register_message(sources.message_of(message.program), timeout_s)
 
     def register_piece(self, piece: Piece) -> None:
@@ -186,7 +188,7 @@ class Session:
         """
         links = [*connections]
         dag = build_dag(name, functions, links, colocated)
-        if self.is_legacy and any(function.kind for function in dag.functions):
+        if self.is_original and any(function.kind for function in dag.functions):
             raise InvalidDagError(f"DAG {name!r}: an original scheduler knows no kind of executor but gpu")
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
         raw = dag.SerializeToString()
@@ -241,7 +243,7 @@ class Session:
         response_in(reply, what, invalid)
 
     def _parts(self, body: bytes) -> Any:
-        return [body] if self.is_legacy else [body, WANTS_REASON]
+        return [body] if self.is_original else [body, WANTS_REASON]
 
 
 def not_registered(function: str) -> FunctionNotFoundError:

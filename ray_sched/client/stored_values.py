@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, TypeVar, cast
 
-from ray_sched.client.calls.found_calls import FoundCalls
 from ray_sched.client.session import Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
@@ -20,9 +19,10 @@ T = TypeVar("T")
 
 
 class StoredValues(Session):
-    def __init__(self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_legacy: bool) -> None:
-        super().__init__(connection, kvs, timeout_s=timeout_s, is_legacy=is_legacy)
-        self._found_calls = FoundCalls(connection, kvs, self.calls.cancel)
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
+    ) -> None:
+        super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
         self.state = State(kvs, lambda: self)
         self._shared = SharedValues(connection, kvs, self.calls.program, self.calls.unfinished)
 
@@ -58,9 +58,10 @@ class StoredValues(Session):
         lattice = self._kvs.get(check_name("a key", key))
         if lattice is not None and not is_fallback_error(lattice):
             return object_in(lattice)
-        future = self._found_calls.ended(key)
-        if future is None:
-            raise KeyMissingError(f"the key-value store has no key {key!r}")
+        try:
+            future = self.calls.find(key, self._timeout_s, ended_only=True)
+        except KeyMissingError:
+            raise KeyMissingError(f"the key-value store has no key {key!r}") from None
         return future.result()
 
     def put(self, key: str, value: Any) -> None:

@@ -15,13 +15,15 @@ from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import loads
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS, parse
+from ray_sched.wire.message_types import CANCELLATION, CREDIT
 
 T = TypeVar("T")
 REPORT_S: Final = 2.0
-"""The executor gets a report at least this often."""
+"""The executor gets a credit at least this often."""
 
 
 class Items:
@@ -35,24 +37,21 @@ class Items:
         self._is_broken = False
         """Whether an item was lost, because a connection broke."""
         self._received = self._read = self._reported = self._unreported_bytes = 0
-        self.executor = ""
-        """Empty until an item has come."""
         self._wake: Callable[[], object] = lambda: None
-        self.abandon: Callable[[], None] = lambda: None
-        """Ends the future."""
 
-    def begin(self, future: Future[Any]) -> None:
+    def begin(self, future: Future[Any], abandon: Callable[[], None], flush: Callable[[], None]) -> None:
+        """`abandon` ends the future, and `flush` sends the call if it waits for others."""
+        self._abandon, self._flush = abandon, flush
         self.future = future
         future.add_done_callback(lambda _: self._wake())
 
     def add(self, progress: cb.Progress) -> None:
         if progress.number == self._received:
+            if not self._received:
+                self._connection.call_later(REPORT_S, self._keep_reporting)
             self._unread.append(progress.item)
             self._received += 1
         self._is_broken |= progress.number > self._received
-        if not self.executor:
-            self.executor = progress.source
-            self._connection.call_later(REPORT_S, self._keep_reporting)
         self._wake()
 
     def take(self) -> bytes | None:
@@ -90,8 +89,9 @@ class Items:
     def close(self) -> None:
         """Stop the generator."""
         if not self.future.done():
-            self.abandon()
-            self._report(cb.STREAM)
+            self._flush()
+            self._abandon()
+            self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.STREAM), CANCELLATION)
 
     def _is_ready(self) -> bool:
         """Raises TimedOutError if the next item is lost."""
@@ -117,20 +117,22 @@ class Items:
                 or 2 * self._unreported_bytes >= MAX_UNREAD_BYTES
             ):
                 self._reported, self._unreported_bytes = self._read, 0
-                self._report(cb.NOT_YET)
+                self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
         return item
 
     def _keep_reporting(self) -> None:
         if not self.future.done():
-            self._report(cb.NOT_YET)
+            self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
             self._connection.call_later(REPORT_S, self._keep_reporting)
 
-    def _report(self, cancel: cb.Cancel) -> None:
-        locations = [self.executor] if self.executor else []
-        report = cb.FunctionCall(id=self.future.id, cancel=cancel, read=self._read, locations=locations)
+    def _request(self, message: pb.Credit | pb.Cancellation, message_type: bytes) -> None:
         with contextlib.suppress(NotRunningError):
             self._connection.send_request(
-                ports.FUNCTION_CALL, [report.SerializeToString()], "read items", REPORT_S, lambda reply: None
+                ports.FUNCTION_CALL,
+                [message.SerializeToString(), message_type],
+                "read items",
+                REPORT_S,
+                lambda reply: None,
             )
 
 

@@ -147,7 +147,7 @@ class Executors:
         *,
         retire: Callable[[Address], Future[bool]],
         on_started: Callable[[ExecutorInfo], None],
-        on_died: Callable[[Address, bool], None],
+        on_died: Callable[[Address, bool, int], None],
         on_supply: Callable[[Supply], None],
     ) -> None:
         """`retire` asks the Ingress to send an executor no further calls; it says no if there is work. The
@@ -394,7 +394,7 @@ class Executors:
         else:
             if watched.info is not None:
                 log.info("executor=%s:%d has died: %s", *watched.info.address, type(error).__name__)
-                self._on_died(watched.info.address, True)
+                self._on_died(watched.info.address, True, watched.info.pid)
                 watched.info, watched.since = None, time.monotonic()
             watched.pause_s = min(2 * watched.pause_s, MAX_RETRY_S)
             timer = threading.Timer(
@@ -424,7 +424,7 @@ class Executors:
         if before is not None and before.pid == info.pid:
             return
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
-            self._on_died(watched.address, False)
+            self._on_died(watched.address, False, 0)
         watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
         watched.is_leaving = False
         self._on_started(info)
@@ -440,4 +440,4 @@ class Executors:
     def _forget(self, name: str) -> None:
         address = self._watched.pop(name).address
         if address is not None:
-            self._on_died(address, False)
+            self._on_died(address, False, 0)

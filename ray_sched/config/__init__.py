@@ -307,8 +307,6 @@ class Constants:
     """Size of the longest name, key or id."""
     max_executors: int = 20_000
     """Executors that may be known at once. Statuses of further ones are dropped."""
-    call_log_bytes: int = 16 * 2**20
-    """Size of the log of sent calls. A call takes about 150 bytes."""
     remembered: int = 10_000
     """Calls, pins and runs that each process remembers for `ray-sched why`."""
     kvs_retries: int = 2

@@ -381,7 +381,7 @@ class PolicyActor:
             self._pinning.to_add = to_add_of(supply)
         self._ingress.notify("supply", supply)
 
-    def _on_died(self, address: Address, returns: bool) -> None:
+    def _on_died(self, address: Address, returns: bool, pid: int = 0) -> None:
         """Ray notices a death sooner than missing statuses do."""
         with self._lock:
             now = time.monotonic()
@@ -394,7 +394,7 @@ class PolicyActor:
             if not returns:
                 self._pinning.on_actor_gone(address)
                 self._reservations.set_node(address, "")
-        self._ingress.notify("died", address, returns)
+        self._ingress.notify("died", address, returns, pid)
 
     # --- the ticker ---
 

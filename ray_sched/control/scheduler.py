@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import ray
@@ -26,13 +26,9 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
 from ray_sched.control.catalog import Catalog
-from ray_sched.core.calls.destination import RESULTS
-from ray_sched.core.calls.lost_calls import SuspectCall
 from ray_sched.core.catalog.updates import Update
-from ray_sched.core.placement.executor import Address
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, KeyMissingError, NoResourcesError, RaySchedError, failed
-from ray_sched.ingress.lost_call_errors import settle, unfinished
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.observe.metrics import Sample
@@ -153,11 +149,7 @@ class SchedulerActor:
             return OK._replace(registered="" if function.expires else function.name)
         elif port == ports.LIST:
             prefix = parse_text("prefix", body)
-            if prefix.startswith(RESULTS):
-                calls = prefix.removeprefix(RESULTS).split("\0")
-                listed = [*unfinished(self._config, self._ingress, calls)]
-            else:
-                listed = self._catalog.list_functions(prefix)
+            listed = self._catalog.list_functions(prefix)
             return Reply(shared_pb2.StringSet(keys=listed).SerializeToString())
         elif port == ports.DAG_CREATE:
             dag = parse(cb.Dag, body)
@@ -245,16 +237,6 @@ class SchedulerActor:
         """Return everything that the Ingress needs after a restart or a lost update; None if it is not loaded
         yet."""
         return self._catalog.full_update()
-
-    @ray.method(concurrency_group="lists")
-    def settle_calls(
-        self, suspects: Sequence[SuspectCall], known: Collection[Address]
-    ) -> Sequence[SuspectCall]:
-        """Write an error as the result of each call that is lost, and return the calls that are still open.
-
-        `known` are the executors that the Ingress knows. Raises KvsError, TimedOutError.
-        """
-        return settle(self._config, self._kvs, suspects, known)
 
     @ray.method(concurrency_group="events")
     def dag_functions(self) -> dict[str, Sequence[str]]:

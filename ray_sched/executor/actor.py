@@ -17,7 +17,6 @@ from ray_sched.cluster.messages import ExecutorInfo
 from ray_sched.cluster.names import executor_role
 from ray_sched.code import process_objects
 from ray_sched.config import Config
-from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.executor.process import child_processes, memory_guard
@@ -97,10 +96,6 @@ class ExecutorActor:
     def depart(self, is_last: bool) -> None:
         """As `ExecutorServer.depart`."""
         self._server.depart(is_last)
-
-    def open_calls(self) -> OpenCalls:
-        """As `ExecutorServer.open_calls`."""
-        return self._server.open_calls()
 
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """As `RunLog.after`."""

@@ -20,12 +20,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.executing.events import DepartArrived
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.io.io_thread import IoThread
-from ray_sched.executor.parts import Components
+from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
@@ -92,7 +91,9 @@ class ExecutorServer:
         parts, run_thread = self._parts, self._run_thread
         now = time.monotonic()
         tasks = [
-            RunningFunction(call.request.function, (call.request,), call.request.depth, call.began, math.inf)
+            RunningFunction(
+                call.request.function, (call.request,), call.request.header.depth, call.began, math.inf
+            )
             for call in parts.async_calls.all.copy()
         ]
         return {
@@ -107,7 +108,7 @@ class ExecutorServer:
                     "function": function.function,
                     "id": function.requests[0].id,
                     "arguments": function.requests[0].shown,
-                    "program": program_of(function.requests[0].answer_to.call_id),
+                    "program": program_of(function.requests[0].id),
                     "seconds": round(now - function.began, 3),
                     "waits_for_a_call": function.waiting_threads > 0,
                 }
@@ -116,8 +117,8 @@ class ExecutorServer:
             "queued": parts.queue.queued,
             "waiting": parts.queue.waiting,
             **run_thread.counts,
-            "errors": parts.runner.errors,
-            "lost_results": parts.answers.lost,
+            **parts.endings.counts,
+            "lost_results": parts.original_answers.lost,
             "bad_messages": parts.receiver.bad_messages,
         }
 
@@ -127,7 +128,7 @@ class ExecutorServer:
 
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """As `RunLog.after`."""
-        return self._parts.runner.runs.after(number, most)
+        return self._parts.endings.runs.after(number, most)
 
     @property
     def idle_s(self) -> float:
@@ -139,23 +140,14 @@ class ExecutorServer:
 
     def depart(self, is_last: bool) -> None:
         """Take no more pins, finish all work, and leave. `is_last`: the group sends no further calls."""
-        self._parts.arrivals.add(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
+        self._parts.events.add(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
         self._parts.receiver.wake()
-
-    def open_calls(self) -> OpenCalls:
-        """Return the calls that were accepted and are not done."""
-        parts = self._parts
-        begun = parts.journal.all()
-        if not self._run_thread.accepts_calls:  # triggers and calls may be in the sockets
-            return OpenCalls([to.key for to in begun.values()], [], True)
-        return parts.queue.open_calls(begun, set(parts.arrivals.triggers.copy()))
 
     def stop(self, timeout_s: float = 3.0) -> None:
         """Tell the schedulers, close the ports, end the threads, and answer unfinished calls with an error.
         May be called again.
 
-        A function that runs for longer than `timeout_s` keeps its thread until it returns. The next process
-        answers its call.
+        A function that runs for longer than `timeout_s` keeps its thread until it returns.
         """
         if not self._threads or self._parts.stopping.is_set():
             return
@@ -169,4 +161,5 @@ class ExecutorServer:
             thread.join(max(0.0, deadline - time.monotonic()))
         if self._threads[-1].is_alive():
             self._run_thread.is_abandoned = True
+            self._parts.reports.end_all(DIED)
             self._parts.close()

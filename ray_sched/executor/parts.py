@@ -2,54 +2,42 @@
 
 from __future__ import annotations
 
-import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.programs import CancelledCalls
-from ray_sched.core.calls.unreceived_calls import can_be_returned, unreceived
-from ray_sched.core.executing.events import (
-    CallArrived,
-    Event,
-    KeysExist,
-    PinArrived,
-    ScheduleArrived,
-    TriggerArrived,
-)
+from ray_sched.core.executing.events import Event, KeysExist, PinArrived, TriggerArrived
 from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.run_log import NOT_STARTED
-from ray_sched.core.executing.run_queue import ExecutorQueue, Key
-from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import PREFIX, Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
-from ray_sched.executor.io import held_results, received_numbers
-from ray_sched.executor.io.answers import Answers
+from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import memory_guard, previous_process
+from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.runner import Runner
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import runtime_file, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
-from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
@@ -61,6 +49,7 @@ MAX_USER_MESSAGES: Final = 10_000
 """User messages that may wait to be received. Further ones replace the oldest."""
 LINGER_MS: Final = 500
 """How long a closed socket may still send its messages."""
+DIED: Final = previous_process.ProcessEnd().outcome()
 
 
 class Unlocked:
@@ -86,34 +75,13 @@ class FunctionsChanged:
 class EventQueue:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
-    def __init__(
-        self, takes: Callable[[int, CallArrived | ScheduleArrived], bool], generators: Generators
-    ) -> None:
-        """`takes` gets each call with its number, and returns whether it runs here."""
-        self.events: deque[Event | FunctionsChanged] = deque()
-        self.triggers: deque[Key] = deque()
-        """The functions whose triggers are in `events`, or are being handled."""
-        self.cancelled = CancelledCalls()
+    def __init__(self) -> None:
+        self.queued: deque[Event | FunctionsChanged] = deque()
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
-        self._takes = takes
-        self._generators = generators
 
     def add(self, event: Event) -> None:
-        if isinstance(event, CallArrived):
-            if event.call.cancel:
-                if event.call.cancel in (cb.STREAM, cb.NOT_YET):
-                    self._generators.on_report(event.call)
-                else:
-                    self.cancelled.add(event.call.id, time.monotonic())
-                return
-            if not self._takes(event.call.number, event):
-                return
-        elif isinstance(event, TriggerArrived):
-            self.triggers.append((event.trigger.id, event.trigger.target_function))
-        elif isinstance(event, ScheduleArrived) and not self._takes(event.schedule.number, event):
-            return
-        self.events.append(event)
+        self.queued.append(event)
         if isinstance(event, PinArrived):
             self.has_pins = True
 
@@ -121,7 +89,7 @@ class EventQueue:
 class Components:
     """Raises PortTakenError or ConfigError if a port cannot be bound.
 
-    Only the thread that holds `lock` may use `queue`, `functions`, `answers` and `runner`. It releases the
+    Only the thread that holds `lock` may use `queue`, `functions`, `endings` and `runner`. It releases the
     lock while it runs user code or waits for messages.
     """
 
@@ -143,9 +111,7 @@ class Components:
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
         self._context = new_context()
         self.outbox = Outbox(self._context, make_room(self._context), keys)
-        self.prints = Prints(self.outbox, self.place)
-        self.generators = Generators(self.outbox, self.place)
-        self.arrivals = EventQueue(self._takes, self.generators)
+        self.events = EventQueue()
         self.kvs = KvsClient(
             config.kvs_host,
             ip,
@@ -162,49 +128,37 @@ class Components:
                 tid,
                 config.ports,
                 self._begin,
+                lambda body, kind: self.reports.on_message(body, kind, self.events.queued.extend),
                 self.inbox,
-                self.arrivals.add,
+                self.events.add,
                 max_message_bytes=2 * config.scheduler.max_message_bytes,
                 max_control_bytes=constants.max_control_bytes,
                 max_name_bytes=constants.max_name_bytes,
                 keys=keys,
             )
-            # Only now: the process that has the ports owns the journal.
-            self.journal = PendingRecords(journal_path, Destination)
-            self.held = held_results.HeldResults(journal_path.with_suffix(held_results.SUFFIX))
-            self.received = received_numbers.ReceivedNumbers(
-                journal_path.with_suffix(received_numbers.SUFFIX)
-            )
+            # Only now: the process that has the ports owns the files.
+            self.unfinished = PendingRecords(journal_path, Destination)
+            """The calls of the original protocol."""
+            journal = Journal(journal_path.with_suffix(".outcomes"))
         except BaseException:
             self.kvs.close()
             self._authenticator.close()
             self._context.destroy(0)
             raise
-        self._unreceived, ends = unreceived(self.received.previous if self.journal.was_there else ())
-        for number in ends:
-            self.received.add(number)
-            self.load.arrived(number)
-        self.previous_calls = self.journal.all()
-        """The calls that the previous process did not finish."""
-        self.previous_end = previous_process.ProcessEnd()
-        if owns_process:
-            self.previous_end = previous_process.take_over(self._guarded_path)
-            self.prints.capture()
-        self._next_entry = max(self.previous_calls, default=0) + 1
+        has_ended = self.unfinished.was_there
+        self._next_entry = max(self.unfinished.all(), default=0) + 1
         self.reports = Reports(
-            config, ip, tid, kind, time.monotonic(), self.load, keys, replaces_process=self.journal.was_there
+            config, ip, tid, kind, time.monotonic(), self.load, journal, keys, replaces_process=has_ended
         )
-        write_timeout_s = config.kvs.timeout_s * (constants.kvs_retries + 1)
-        self.answers = Answers(
-            self.kvs,
-            self.outbox,
-            self.journal,
-            write_timeout_s,
-            history,
-            config.kvs.result_ttl_s,
-            keeps_results=config.kvs.host == "embedded",  # an Anna would keep them for ever
-            prints=self.prints,
-            held=self.held,
+        self.prints = Prints(self.reports, self.place)
+        self.previous_end = DIED
+        """The outcome of what the previous process had started."""
+        if owns_process:
+            self.previous_end = previous_process.take_over(self._guarded_path).outcome()
+            self.prints.capture()
+        self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
+        self.original_answers = OriginalAnswers(
+            config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self.cache = ValueCache(
@@ -240,68 +194,39 @@ class Components:
         self.async_calls = AsyncCalls(
             self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change
         )
+        missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
+        self.argument_reader = ArgumentReader(self.cache, self.functions, missing_keys, self.unlocked)
+        self.endings = Endings(
+            self.functions, self.reports, self.original_answers, self.prints, history, self.unlocked,
+            constants.remembered,
+        )  # fmt: skip
         self.runner = Runner(
+            functions=self.functions,
+            arguments=self.argument_reader,
+            endings=self.endings,
             async_calls=self.async_calls,
-            generators=self.generators,
+            generators=Generators(self.reports, self.place),
             prints=self.prints,
             load=self.load,
-            shows_arguments=config.web.arguments != "hidden",
-            functions=self.functions,
-            cache=self.cache,
-            outbox=self.outbox,
-            answers=self.answers,
-            journal=self.journal,
-            reports=self.reports,
-            cancelled=self.arrivals.cancelled,
-            layout=config.ports,
-            scheduler_ips=sorted(config.scheduler_ips, key=lambda ip: ip != config.address),
-            max_message_bytes=config.scheduler.max_message_bytes,
-            missing_keys=MissingKeys(
-                self.kvs, self.arrivals.cancelled, self._resume, self.stopping, executor.reference_timeout_s
-            ),
-            rng=random.Random(),
+            missing_keys=missing_keys,
             history=history,
-            place=self.place,
-            arrive=self.arrivals.add,
+            shows_arguments=config.web.arguments != "hidden",
+            resume=self.events.add,
             unlocked=self.unlocked,
-            remembered=constants.remembered,
         )
 
-        self.library.completed = self.runner.completed
-
     def _on_async_change(self) -> None:
-        self.answers.send_held()
         self.reports.status()
         if self.queue.queued:
             self.receiver.wake()
 
-    def _takes(self, number: int, event: CallArrived | ScheduleArrived) -> bool:
-        self.received.add(number)
-        if number not in self._unreceived:
-            self.load.arrived(number)
-            return True
-        to, is_whole = event.answer_to, isinstance(event, CallArrived) or event.schedule.whole
-        if not is_whole or to is None or not can_be_returned(to):
-            return True
-        with suppress(RaySchedError):
-            self.outbox.send(
-                to.reply_to, to.call_id.encode(), failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
-            )
-        self.journal.remove(event.entry)
-        return False
-
-    def _begin(self, destinations: Sequence[Destination], can_be_sent_again: bool) -> Sequence[int]:
-        first = self._next_entry
-        self._next_entry += len(destinations)
-        if len(destinations) == 1:
-            self.journal.add(first, destinations[0], will_begin=can_be_sent_again)
-        else:
-            records = [(number, *to) for number, to in enumerate(destinations, first)]
-            self.journal.add_all(records, will_begin=can_be_sent_again)
-        return range(first, self._next_entry)
+    def _begin(self, destination: Destination) -> int:
+        self._next_entry += 1
+        self.unfinished.add(self._next_entry - 1, destination)
+        return self._next_entry - 1
 
     def _resume(self, event: KeysExist | TriggerArrived) -> None:
-        self.arrivals.add(event)
+        self.events.add(event)
         self.receiver.wake()
 
     def _stored_program(self, name: str) -> bytes:
@@ -313,9 +238,7 @@ class Components:
     def close(self) -> None:
         """Close what the next process of this executor needs. May be called again."""
         self.async_calls.close()
-        self.journal.close()
-        self.held.close()
-        self.received.close()
+        self.unfinished.close()
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)
         self.cache.clear()

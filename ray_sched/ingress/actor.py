@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final, TypeVar
@@ -24,7 +24,7 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.errors import TimedOutError
-from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.ingress import call_reports
 from ray_sched.ingress.loop import IngressLoop
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import ports
@@ -61,9 +61,9 @@ class IngressActor:
         self._loop.mailbox.put(lambda now: self._loop.executors.send(sends, now))
 
     @ray.method(concurrency_group="events")
-    def died(self, address: Address, will_restart: bool) -> None:
-        """From the Policy: an executor has died, and whether Ray restarts it."""
-        self._loop.mailbox.put(lambda now: self._loop.executors.died(address, will_restart, now))
+    def died(self, address: Address, will_restart: bool, pid: int = 0) -> None:
+        """From the Policy: an executor's process has died, and whether Ray restarts it."""
+        self._loop.mailbox.put(lambda now: self._loop.executors.died(address, will_restart, pid, now))
 
     @ray.method(concurrency_group="events")
     def retire(self, address: Address) -> bool:
@@ -105,19 +105,15 @@ class IngressActor:
     def status(self) -> dict[str, Any]:
         return {"pid": os.getpid(), **self._in_loop(self._loop.status)}
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[RecentCall]:
+    def recent_calls(self, after_unix_s: float, most: int) -> list[call_reports.CallReport]:
         """As `call_reports.recent_calls`."""
-        return self._in_loop(lambda now: self._loop.calls.recent_calls(after_unix_s, most, now))
-
-    def is_waiting(self, call_id: str) -> bool:
-        """Return whether a call waits for an executor with room."""
-        return self._in_loop(lambda now: self._loop.calls.is_waiting(call_id))
-
-    def waiting_among(self, names: Collection[str]) -> tuple[list[str], list[Address]]:
-        """Return those ids and keys whose calls wait for an executor, and the addresses of all executors."""
         return self._in_loop(
-            lambda now: (self._loop.calls.waiting_among(names), self._loop.executors.executor_addresses())
+            lambda now: call_reports.recent_calls(self._loop.calls.owner, after_unix_s, most, now)
         )
+
+    def one_call(self, call_id: str) -> call_reports.CallReport | None:
+        """As `call_reports.one_call`."""
+        return self._in_loop(lambda now: call_reports.one_call(self._loop.calls.owner, call_id, now))
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""

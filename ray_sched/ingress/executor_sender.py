@@ -1,10 +1,10 @@
 """Sends messages to executors without waiting.
 
-The messages of one turn of the loop are sent together at its end, port by port. So ZeroMQ's thread is woken
-once for each port, and writes its messages with one system call.
+Messages of the original protocol are sent together at the end of a turn of the loop, port by port. If an
+executor's socket is full, those of calls are held until there is room again, and so are the messages behind
+them. `flush` says when, so that new calls go elsewhere in the meantime.
 
-If an executor's socket is full, messages of calls are held until there is room again, and so are the messages
-behind them. `flush` says when, so that new calls go elsewhere in the meantime.
+Our own messages are sent at once, or dropped: their numbers show what is missing.
 """
 
 from __future__ import annotations
@@ -17,11 +17,10 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from ray_sched.core.calls.call_messages import CALL, SCHEDULE, TRIGGER
+from ray_sched.core.calls.original_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.request_ports import Drop
-from ray_sched.wire.codec import in_batches
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import Layout, tcp
 from ray_sched.wire.sockets import Channels, make_room
@@ -32,7 +31,8 @@ lost ones, and a late pin does harm."""
 MAX_HELD: Final = 10_000
 """Messages that are held for one executor."""
 HOLD_S: Final = 4.0
-"""Time that a message is held. It is less than `lost_calls.LAST_SENDS_S`, after which calls count as sent."""
+"""Time that a message is held. It is less than `handed_over.LAST_SENDS_S`, after which calls count as
+sent."""
 RETRY_S: Final = 0.02
 """Time between two attempts to send held messages. A socket has room when half of its messages are out."""
 MAX_RETRIED: Final = 100
@@ -87,8 +87,6 @@ class ExecutorSender:
         self.held = 0
         """Number of held messages. Any thread may read it."""
         self._retry_at = 0.0
-        self._take_batches: set[Address] = set()
-        """The executors whose calls may share messages."""
         self._unpins: dict[Address, tuple[float, list[bytes]]] = {}
         """Unpins that wait for a connection, and until when."""
 
@@ -97,8 +95,9 @@ class ExecutorSender:
         """Whether `flush` has something left to send or to report."""
         return bool(self._held or self._unpins or self._reports)
 
-    def allow_batches(self, address: Address, is_allowed: bool) -> None:
-        (self._take_batches.add if is_allowed else self._take_batches.discard)(address)
+    def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
+        """Send one of our messages to an executor's port for calls."""
+        self.push(self._place(address, self._layout.call), body, message_type)
 
     def put(self, address: Address, kind: str, *messages: bytes) -> None:
         """Send messages with the next `flush`. `kind` is the port's name in the layout."""
@@ -140,8 +139,7 @@ class ExecutorSender:
                 if address in held and kind in HELD:
                     self._hold(address, kind, messages, now)
                     continue
-                is_batch = kind == CALL and len(messages) > 1 and address in self._take_batches
-                left = self._send(address, kind, base, in_batches(messages) if is_batch else messages)
+                left = self._send(address, kind, base, messages)
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
                     self._hold(address, kind, left, now)
@@ -221,7 +219,6 @@ class ExecutorSender:
         An executor that says goodbye still runs calls, so it gets what can be sent within `linger_ms`.
         """
         self._unpins.pop(address, None)
-        self._take_batches.discard(address)
         self._connected.drop(self._place(address, self._layout.unpin))
         held = self._held.pop(address, {})
         for kind in EXECUTOR_PORTS:
@@ -244,6 +241,10 @@ class ExecutorSender:
         if not sent:
             self._drop("push", f"{address} takes no more messages")
         return sent
+
+    def close_caller(self, address: str) -> None:
+        """Close the channel to a client that has ended."""
+        self._sockets.drop(address)
 
     def close(self) -> None:
         self._sockets.close(LINGER_MS)

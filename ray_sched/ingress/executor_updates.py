@@ -8,9 +8,7 @@ are silent for too long are removed.
 from __future__ import annotations
 
 import logging
-import threading
-from collections import Counter, deque
-from collections.abc import Iterable
+from collections import Counter
 from typing import Any, Final
 
 from ray_sched.cluster.messages import (
@@ -22,16 +20,12 @@ from ray_sched.cluster.messages import (
     StatusReceived,
 )
 from ray_sched.config import Config
-from ray_sched.core.calls.call_messages import CALL, SCHEDULE
-from ray_sched.core.calls.destination import Destination, Plain
-from ray_sched.core.calls.dispatch import Dispatcher
-from ray_sched.core.calls.lost_calls import LostCallDetector
-from ray_sched.core.calls.unreceived_calls import can_be_returned, unreceived
-from ray_sched.core.executing.run_log import NOT_STARTED
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.original_messages import CALL, SCHEDULE
+from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.pins.events import parse_answer_name
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.stats.call_counts import CallCounts
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
 from ray_sched.ingress.forwarding import EventForwarding
@@ -46,9 +40,6 @@ log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
-LATEST_CALLS: Final = 20_000
-LATE_DEATH_S: Final = 3.0
-"""Ray needs about a second to report a death. The next process may be faster."""
 
 
 class ExecutorUpdates:
@@ -56,78 +47,55 @@ class ExecutorUpdates:
         self,
         config: Config,
         table: ExecutorTable,
-        dispatcher: Dispatcher,
-        lost: LostCallDetector,
+        owner: CallOwner,
         out: ExecutorSender,
         events: EventForwarding,
         counts: Counts,
-        synced: threading.Event,
     ) -> None:
         self._config = config
         self._max_name_bytes = config.constants.max_name_bytes
         self._table = table
-        self._dispatcher = dispatcher
-        self._lost = lost
+        self._owner = owner
         self._out = out
         self._events = events
         self._counts = counts
-        self._synced = synced
-        self.call_counts = CallCounts()
-        self.latest_calls: deque[tuple[Executor, int, Plain]] = deque(maxlen=LATEST_CALLS)
-        """Those that were sent in a single message, with the numbers of their runs."""
-        self._replaced: deque[tuple[float, Address]] = deque(maxlen=1000)
-        """When new processes have reported the end of the ones before."""
+        self.is_restored = False
+        """Whether the owner has the calls of an earlier process. Executors repeat what they report before."""
+        self._ended: set[Address] = set()
+        """The executors that have ended before that."""
         self._silent: dict[Address, float] = {}
-        """When each silent executor was removed. Its calls may still run."""
+        """When each silent executor was removed. An original one may still run its calls."""
 
     # --- from executors ---
 
     def on_status(self, body: bytes, now: float) -> None:
         message = parse(internal_pb2.ThreadStatus, body)
-        if message.serves_ours:
-            message.running = True
-        address, kind = (message.ip, message.tid), kinds.of_status(message)
+        address, kind, is_ours = (message.ip, message.tid), kinds.of_status(message), bool(message.session)
+        if not is_ours and len(body) > self._config.constants.max_control_bytes:
+            raise BadMessageError(f"a status of {len(body)} bytes")
+        running = message.running or message.serves_ours
         if self._table.on_unchanged_status(
-            address, message.functions, message.utilization, message.running, kind, message.process, now
+            address, message.functions, message.utilization, running, kind, message.process, now, is_ours
         ):
-            if message.reconnections:
-                self._lost.reconnected(address, message.reconnections, now)
             self._counts["statuses"] += 1
-        else:
-            if not message.running and message.process:
-                self._on_replaced(address, message.received_before, now)
-            self._apply_status(self._status_of(message, len(body)), now)
-        self._out.allow_batches(address, message.takes_batch and message.running)
-        if message.has_load:
-            if (executor := self._table.executors.get(address)) is not None:
-                executor.utilization = message.busy
-            self._dispatcher.on_load(address, message, now)
-            for ended in message.ended:
-                self.call_counts.add(ended.function, ended.done, ended.failed)
-            if message.died:  # the executor's journal does not have their functions
-                for name in self._dispatcher.decisions.names_of(set(message.died)):
-                    self.call_counts.add(name, 0, 1)
-            if message.HasField("done_s") and self._dispatcher.has_received_all(message):
-                self._lost.done(address, now - message.done_s)
-        else:
-            self._table.on_no_load(address)
-
-    def _on_replaced(self, address: Address, received: Iterable[int], now: float) -> None:
-        """Return the calls that the process before has not received."""
-        executor, ingress = self._table.executors.get(address), self._dispatcher.ingress
-        if executor is None:
+        elif not self._apply_status(self._status_of(message, len(body)), now):
             return
-        if executor.reports:
-            self._replaced.append((now, address))
-        missing, _ = unreceived(number for number in received if number >> 32 == ingress)
-        answer = failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
-        for each, number, plain in self.latest_calls if missing else ():
-            if (
-                each is executor
-                and ingress << 32 | number in missing
-                and can_be_returned(to := Destination(*plain))
-            ):
-                self._out.push(to.reply_to, to.call_id.encode(), answer)
+        if is_ours and self.is_restored:
+            self._owner.on_status(address, message, now)
+
+    def on_restored(self, now: float) -> None:
+        """The owner has the calls of an earlier process."""
+        self.is_restored = True
+        for address in self._ended:
+            self._owner.handed_over.on_executor_ended(address, now)
+        for address in sorted({*self._table.ours, *self._owner.sessions.by_address}):
+            self._owner.sessions.ask_for_status(address)
+
+    def _on_ended(self, address: Address, now: float) -> None:
+        if self.is_restored:
+            self._owner.handed_over.on_executor_ended(address, now)
+        else:
+            self._ended.add(address)
 
     def _status_of(self, message: internal_pb2.ThreadStatus, message_bytes: int) -> Status:
         """Raises BadMessageError, NoResourcesError."""
@@ -146,27 +114,26 @@ class ExecutorUpdates:
         if not 0.0 <= utilization <= 1.0:
             utilization = 1.0 if utilization > 1.0 else 0.0  # NaN becomes 0
         return Status(
-            ip, tid, functions, utilization, message.running, kinds.of_status(message), message.process,
-            message.reconnections,
+            ip, tid, functions, utilization, message.running or message.serves_ours, kinds.of_status(message),
+            message.process, bool(message.session),
         )  # fmt: skip
 
-    def _apply_status(self, status: Status, now: float) -> None:
+    def _apply_status(self, status: Status, now: float) -> bool:
+        """Returns False for a late status from a process that has been replaced."""
         if self._table.is_from_old_process(status):
-            return
+            return False
         end = self._table.missed_end(status)
         if end is not None:
             self._apply_status(end, now)
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
-        # A restarted Ingress does not know the executors yet, but its log has calls that were sent to them.
-        if not status.running and (changed or not self._synced.is_set()):
+        if not status.running and (changed or not self.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
-            self._lost.executor_ended(status.address, now)
-        if status.running and status.reconnections:
-            self._lost.reconnected(status.address, status.reconnections, now)
+            self._on_ended(status.address, now)
         if changed:
             self._events.add(StatusReceived(status, now), urgent=not status.running)
         self._counts["statuses"] += 1
+        return True
 
     def on_pin_accept(self, body: bytes, now: float) -> None:
         answer = parse(cb.GenericResponse, body)
@@ -178,24 +145,19 @@ class ExecutorUpdates:
     def remove_silent(self, now: float) -> None:
         """Remove the executors that have been silent for too long.
 
-        Ours report while a function runs, so their calls are lost. Those of the original Cloudburst do not,
-        so they get more time to finish their calls.
+        Original ones do not report while a function runs, so they get more time to finish their calls. For
+        the calls of ours see `core/calls/sessions.py`.
         """
-        reporting = {
-            executor.address for executors in self._table.reporting.values() for executor in executors
-        }
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d is silent and counts as gone", *address)
-            if address in reporting:
-                self._lost.executor_ended(address, now)
-            else:
-                self._silent[address] = now
+            self._silent[address] = now
             self._events.add(ExecutorTimedOut(address, now))
             self._out.give_up(address)
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
-                self._lost.executor_ended(address, now)
+                self._on_ended(address, now)
+        self._owner.handed_over.expire(now, self._silent.__contains__)
 
     # --- from the sender ---
 
@@ -219,18 +181,13 @@ class ExecutorUpdates:
     def _on_unsent(self, kind: str, message: bytes) -> None:
         """The sender dropped a message. Only calls and schedules have a caller who waits."""
         if kind == CALL:
-            call = cb.FunctionCall.FromString(message)
-            if not call.name:  # a batch, or a request to cancel
-                for each in call.calls:
-                    self._on_unsent(kind, each)
-                return
-            to = Destination.of_call(call)
+            to = Destination.of_call(cb.FunctionCall.FromString(message))
         elif kind == SCHEDULE:
             to = Destination.of_error(cb.DagSchedule.FromString(message))
         else:
             return
         reason = "its executor took no more messages; it may have run"
-        self._lost.not_sent(to, reason, cb.NO_RESOURCES)
+        self._owner.effects.fallbacks.append((to, failure(reason, cb.NO_RESOURCES)))
 
     # --- from other actors ---
 
@@ -248,17 +205,19 @@ class ExecutorUpdates:
                 self._table.pin_sent(address)
                 self._out.put(address, kind, message)
 
-    def died(self, address: Address, will_restart: bool, now: float) -> None:
-        """An executor's process has ended; `will_restart` says whether Ray restarts it."""
-        executor = self._table.executors.get(address)
-        is_known = any(each == address and now - at < LATE_DEATH_S for at, each in self._replaced)
-        if executor is not None and will_restart and is_known:
-            executor.awaiting_status = True  # only the Policy has to start anew
+    def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
+        """An executor's process has ended; `will_restart` says whether Ray restarts it. `pid` may be 0."""
+        executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
+        self._owner.sessions.on_died(address, pid, now)
+        if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
+            executor.awaiting_status = (
+                True  # the next process was faster than Ray: only the Policy starts anew
+            )
         elif executor is not None:
             self._table.relieve(address)
             (self._table.died if will_restart else self._table.remove)(address)
             self._out.give_up(address)
-            self._lost.executor_ended(address, now)
+            self._on_ended(address, now)
 
     def retire(self, address: Address) -> bool:
         """Send an executor no further calls before it leaves. Return False if it has work."""
@@ -305,9 +264,6 @@ class ExecutorUpdates:
     def statuses(self) -> list[tuple[Status, float]]:
         """Return the status of each executor and when it came, for a restarted Policy."""
         return self._table.statuses()
-
-    def executor_addresses(self) -> list[Address]:
-        return [*self._table.executors]
 
     def describe_executors(self, now: float) -> list[dict[str, Any]]:
         return [_describe(executor, now) for _, executor in sorted(self._table.executors.items())]

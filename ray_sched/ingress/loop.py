@@ -27,21 +27,18 @@ from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.messages import Known
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.calls.lost_calls import Check, SuspectCall
+from ray_sched.core.calls.destination import SHARED_VALUES, Destination
+from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.calls.waiting_calls import WaitingCall
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
-from ray_sched.ingress.handler import CallHandler, Files
-from ray_sched.ingress.lost_call_errors import LostCallChecks
+from ray_sched.ingress.handler import CallHandler, Files, Handle
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
     KEEP_ALIVE_PROBES,
-    AnyReply,
     Connections,
     Counts,
     Handlers,
@@ -51,15 +48,15 @@ from ray_sched.ingress.request_ports import (
     reply_to,
     request_handler,
 )
-from ray_sched.journal.record_file import PendingRecords
+from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
-from ray_sched.wire import internal_pb2, ports
+from ray_sched.wire import internal_pb2, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.readiness import Readiness, Socket
-from ray_sched.wire.sockets import KEEP_ALIVE, bind, new_context, receive_request, refuses
+from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
 
 log = logging.getLogger(__name__)
@@ -74,9 +71,8 @@ CALL_KINDS: Final = {
 SWEEP_S: Final = 0.05
 """Time between two looks for requests that timed out."""
 POLL_S: Final = 0.02
-"""Time that the loop waits for messages."""
-IDLE_POLL_S: Final = 1.0
-"""The same while nothing else is due."""
+"""Time that the loop waits for messages while something is due. Otherwise it waits for a heartbeat."""
+LAST_WRITES_S: Final = 1.0
 SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_small)
 PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
 
@@ -110,19 +106,17 @@ class IngressLoop:
         self._authenticator = Authenticator(self._context, self._keys)
         self.out = ExecutorSender(self._context, config.ports, self.counts.drop, self._keys)
         self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
-        self._lost_call_checks = LostCallChecks(config, self._scheduler, self._on_checked)
         self._handlers: Handlers = {}
         try:
             sockets = {port: self._bound(port) for port in ports.SCHEDULER}
             now = time.monotonic()
-            self._files = Files(  # they belong to the process that has the ports
-                CallLog(runtime_file(config, "calls"), config.constants.call_log_bytes, now),
-                PendingRecords(runtime_file(config, "waiting"), WaitingCall),
-                PendingRecords(runtime_file(config, "programs"), Program),
-            )
+            self._files = Files.open(
+                partial(runtime_file, config)
+            )  # they belong to the process that has the ports
             self.calls = calls = CallHandler(
                 config, self, self._files, self.out, self._events, self.counts, random.SystemRandom(), now
             )
+            self._writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
         except BaseException:
             self._close()
             raise
@@ -132,8 +126,8 @@ class IngressLoop:
             self._scheduler,
             self.mailbox,
             self.counts,
-            calls.replies.answer,
-            calls.requests,
+            calls.answer,
+            calls.history,
             calls.on_registered,
         )
         for port, socket in sockets.items():
@@ -149,7 +143,7 @@ class IngressLoop:
         """Stop the loop, and return when its ports are free. Any thread may call it."""
 
         def end(now: float) -> None:
-            self.calls.refuse_waiting()
+            self.calls.stop(now)
             self._stopping.set()
 
         self.mailbox.put(end)
@@ -157,9 +151,7 @@ class IngressLoop:
         self._forwarding.close()
         self._worker.close()
         self._gossip_worker.close()
-        self._lost_call_checks.close()
-        self._files.sent.close()
-        self._files.waiting.close(forget=True)
+        self._files.journal.close(keep=False)
         self._files.programs.close(forget=True)
 
     def is_running(self) -> bool:
@@ -194,30 +186,46 @@ class IngressLoop:
 
     def _serve(self, port: int, socket: Socket) -> None:
         """Handle the requests of a port."""
-        handlers: dict[int, Callable[[bytes, Peer, float], AnyReply | None]] = {
+        requests, when_synced = self.calls.requests, self.calls.when_synced
+        forward = partial(self._forwarding.forward, port)
+        handlers: dict[int, Handle] = {
             ports.CONNECT: self._on_connect,
-            ports.FUNCTION_CALL: self.calls.on_call,
-            ports.DAG_CALL: self.calls.on_dag_call,
+            ports.FUNCTION_CALL: when_synced(requests.on_call),
+            ports.DAG_CALL: when_synced(requests.on_dag_call),
+            ports.LIST: self.calls.list_or(forward),
+        }
+        typed: dict[bytes, Handle] = {
+            message_types.SUBMIT: when_synced(requests.on_submit),
+            message_types.CANCELLATION: when_synced(requests.on_cancellation),
+            message_types.CREDIT: when_synced(requests.on_credit),
+            message_types.CONFIRMATION: when_synced(requests.on_confirmation),
+            message_types.LOOKUP: when_synced(requests.on_lookup),
         }
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
-        handle = handlers.get(port) or partial(self._forwarding.forward, port)
+        handle = handlers.get(port, forward)
         receive: Callable[[Socket], list[bytes]] = receive_request
         if port == ports.CONNECT:
             self._connections = Connections(socket)
             self._handlers[self._connections.events] = self._on_connections_closed
             receive = self._connections.receive_request
         self._handlers[socket] = request_handler(
-            handle, self._limit(port), self.counts, self.counts.drop, self.calls.save_calls, receive
+            handle,
+            self._limit(port),
+            self.counts,
+            self.counts.drop,
+            self.calls.save,
+            receive,
+            typed if port == ports.FUNCTION_CALL else {},
         )
 
     def _listen(self, port: int, socket: Socket) -> None:
         """Handle the messages that are pushed to a port."""
         handlers: dict[int, Callable[[bytes, float], None]] = {
-            ports.CALL_QUEUE: self.calls.on_queued_call,
+            ports.CALL_QUEUE: self.calls.pushed_when_synced(self.calls.requests.on_queued_call),
             ports.STATUS: self.executors.on_status,
             ports.SCHEDULER_UPDATE: self._on_scheduler_update,
             ports.PIN_ACCEPT: self.executors.on_pin_accept,
-            ports.CONTINUATION: self.calls.on_continuation,
+            ports.CONTINUATION: self.calls.pushed_when_synced(self.calls.requests.on_continuation),
         }
         self._handlers[socket] = push_handler(
             port, handlers[port], self._limit(port), self.counts, self.counts.drop
@@ -237,6 +245,8 @@ class IngressLoop:
         )
 
     def _limit(self, port: int) -> Limit:
+        if port == ports.STATUS:  # it has the results of our executors
+            return Limit(ports.MAX_VALUE_BYTES)
         if port in SMALL:
             return Limit(self._config.constants.max_control_bytes)
         return Limit(self._config.scheduler.max_message_bytes, "scheduler.max_message_bytes")
@@ -244,30 +254,24 @@ class IngressLoop:
     def _run(self) -> None:
         next_sweep = next_tick = next_flush = 0.0
         measured_calls, measured = 0, metrics_enabled(self._config)
-        readiness = self._readiness
+        readiness, calls, dispatcher = self._readiness, self.calls, self.calls.owner.dispatcher
         try:
             while not self._stopping.is_set():
-                sockets, woken = readiness.wait(POLL_S if self._is_busy() else IDLE_POLL_S)
+                longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
+                sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - time.monotonic())))
                 now = time.monotonic()
                 if woken:
                     for act in self.mailbox.take():
                         act(now)
-                if woken or self.out.is_due:
-                    self.executors.flush(now)
                 for socket in sockets:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
-                    self.executors.flush(now)
-                    self.calls.save_calls()  # after sending: no caller has a reply for these calls yet
-                if self.calls.cancelled:
-                    self.calls.fail_cancelled(now)
-                if self.calls.waiting_calls:
-                    self.calls.send_waiting(now)
+                calls.flush(now)
                 if (
-                    measured and self.calls.sent != measured_calls
+                    measured and dispatcher.sent != measured_calls
                 ):  # read the clock once for all calls of a turn
-                    self._turns.observe(time.monotonic() - now, self.calls.sent - measured_calls)
-                    measured_calls = self.calls.sent
+                    self._turns.observe(time.monotonic() - now, dispatcher.sent - measured_calls)
+                    measured_calls = dispatcher.sent
                 self._events.flush_if_due(now)
                 if now >= next_sweep:
                     self._forwarding.sweep(now)
@@ -275,7 +279,9 @@ class IngressLoop:
                     readiness.check_all()  # in case a signal was missed
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:
-                    self.calls.tick(now)
+                    calls.tick(now)
+                    self._writer.retry()
+                    calls.flush(now)
                     next_tick = now + self._config.constants.heartbeat_s
                 if now >= next_flush:
                     self._flush_statistics()
@@ -285,6 +291,7 @@ class IngressLoop:
             if not self._stopping.is_set():
                 self._on_failure()
         finally:
+            self._writer.close(LAST_WRITES_S)
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
@@ -310,14 +317,16 @@ class IngressLoop:
             id, address, name = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
             self.calls.programs.reported(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
-            self.calls.programs.said_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()))
+            id = parse_text("program", body).removeprefix(GOODBYE.decode())
+            self.calls.programs.said_goodbye(id)
+            self.calls.owner.results.callers.depart(id[: self._config.constants.max_name_bytes], now)
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self.calls.table.executors.values()
             # A group without executors may wait for original ones.
-            is_ours = all(e.is_ours for e in executors) if executors else bool(config.ray_address)
+            is_ours = all(e.takes_runs for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
-            about = " ".join([self._versions, *[ONLY_OURS] * is_ours])
+            about = " ".join([self._versions, message_types.OWNS_CALLS, *[ONLY_OURS] * is_ours])
             self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply
@@ -327,11 +336,10 @@ class IngressLoop:
             self.calls.programs.closed(connection, now)
         return False
 
-    def reply(self, peer: Peer, reply: Reply) -> bool:
-        self.calls.save_calls()
-        is_sent = reply_to(peer, reply, self.counts.drop)
+    def reply(self, peer: Peer, reply: Reply) -> None:
+        self.calls.save()
+        reply_to(peer, reply, self.counts.drop)
         self._readiness.check(peer[0])
-        return is_sent
 
     def _on_scheduler_update(self, body: bytes, now: float) -> None:
         parse(internal_pb2.SchedulerStatus, body)
@@ -358,8 +366,16 @@ class IngressLoop:
         if not self.calls.knows_executors:
             self._worker.ask(self._policy, "known", (), got_executors)
 
-    def check_calls(self, check: Check) -> None:
-        self._lost_call_checks.start(check, self.calls.table.executors)
+    def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
+        self._writer.write(writes, fallbacks)
+
+    def probe(self, address: Address) -> None:
+        def probe() -> None:
+            layout = self._config.ports
+            if greets(address[0], layout.port(layout.call, address[1])):
+                self.mailbox.put(partial(self.calls.owner.sessions.on_alive, address))
+
+        threading.Thread(target=probe, name="probe", daemon=True).start()
 
     def check_programs(self, missing: Sequence[Program]) -> None:
         def check() -> None:
@@ -379,10 +395,7 @@ class IngressLoop:
 
         threading.Thread(target=remove, name="shared-values", daemon=True).start()
 
-    def _on_checked(self, succeeded: bool, still_open: Sequence[SuspectCall]) -> None:
-        self.mailbox.put(lambda now: self.calls.lost.checked(succeeded, still_open, now))
-
     def _flush_statistics(self) -> None:
-        batch = self.calls.arrivals.take()
+        batch = self.calls.owner.dispatcher.arrivals.take()
         if batch is not None:
             self._worker.notify(self._stats, "record", batch)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import zmq
@@ -92,13 +92,14 @@ def request_handler(
     drop: Drop,
     before_replies: Callable[[], None] = lambda: None,
     receive_request: Callable[[Socket], list[bytes]] = receive_request,
+    typed: Mapping[bytes, Callable[[bytes, Peer, float], AnyReply | None]] = {},
 ) -> Callable[[Socket, float], bool]:
     """Return the function for a ROUTER socket with REQ peers.
 
     `handle` returns the reply, or None if it comes later. `before_replies` is called before each group of
-    replies.
+    replies. `typed` has the handlers of our own messages (see `wire/message_types.py`).
     """
-    max_bytes = limit.max_bytes
+    max_bytes, handlers = limit.max_bytes, {WANTS_REASON: handle, **typed}
 
     def send(replies: list[tuple[Peer, AnyReply]]) -> None:
         before_replies()
@@ -130,7 +131,8 @@ def request_handler(
                 drop("no_envelope", "a request without an empty delimiter frame")
                 continue
             body = frames[end:]
-            wants_reason = len(body) > 1 and body[1] == WANTS_REASON
+            handler = handlers.get(body[1]) if len(body) > 1 else None
+            wants_reason = handler is not None
             peer = socket, frames[:end], wants_reason
             reply: AnyReply | None
             try:
@@ -138,7 +140,7 @@ def request_handler(
                     raise BadMessageError(f"a request of {len(body)} parts: send one")
                 if len(body[0]) > max_bytes:
                     raise limit.exceeded(len(body[0]))
-                reply = handle(body[0], peer, now)
+                reply = (handler or handle)(body[0], peer, now)
             except RaySchedError as error:
                 reply = refused = refusal(error)
                 count_refusal(counts, refused)
@@ -196,8 +198,7 @@ def push_handler(
     return on_readable
 
 
-def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> bool:
-    """Send a reply. Returns False if too many messages wait at its receiver: then it can be sent later."""
+def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> None:
     socket, envelope, wants_reason = peer
     body, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
     try:
@@ -210,7 +211,6 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> bool:
             send_part(socket, body, DONTWAIT)
     except zmq.ZMQError as error:
         drop("reply", error)
-    return True
 
 
 def count_refusal(counts: Counter[str], reply: Reply) -> None:

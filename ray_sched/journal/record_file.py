@@ -12,8 +12,6 @@ import os
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate
-from operator import add
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -23,10 +21,6 @@ LENGTH_BYTES: Final = 4
 END: Final = bytes(LENGTH_BYTES)
 REMOVED: Final = marshal.dumps(None)[0]
 """The first byte of a removed record. `marshal` ignores the others."""
-NOT_BEGUN: Final = 1
-"""The last byte of a record whose work has not begun. `marshal` ignores it, and no `Destination` ends with
-it."""
-_NOT_BEGUN: Final = bytes([NOT_BEGUN])
 SMALL_BYTES: Final = 2**20
 
 
@@ -37,9 +31,7 @@ class RecordFile:
         """Open the file, or create it. It gets at least `size` bytes. Raises OSError."""
         self.path = path
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
-            # Zeros are written because a disk that is full later would end the process.
-            file.write(bytes(max(0, size - file.seek(0, os.SEEK_END))))
-            file.flush()
+            os.posix_fallocate(file.fileno(), 0, size)  # a disk that is full later would end the process
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
         self._end = max((end for _, end, _ in read(self._map)), default=0)
@@ -60,18 +52,6 @@ class RecordFile:
         self._end = end
         return start
 
-    def extend(self, records: Sequence[bytes]) -> list[int] | None:
-        """As `append`, for at least one record. Adds all or none."""
-        lengths = [len(record).to_bytes(LENGTH_BYTES, "little") for record in records]
-        first = self._end + LENGTH_BYTES
-        *starts, end = accumulate([len(record) + LENGTH_BYTES for record in records], initial=first)
-        if end > self.size:
-            return None
-        self._map[first:end] = b"".join(map(add, records, [*lengths[1:], END]))
-        self._map[self._end : first] = lengths[0]
-        self._end = end - LENGTH_BYTES
-        return starts
-
     def record(self, start: int) -> bytes:
         return self._map[start : start + int.from_bytes(self._map[start - LENGTH_BYTES : start], "little")]
 
@@ -79,10 +59,23 @@ class RecordFile:
         for start in starts:
             self._map[start] = REMOVED
 
-    def begin(self, start: int) -> None:
-        last = start + int.from_bytes(self._map[start - LENGTH_BYTES : start], "little") - 1
-        if self._map[last] == NOT_BEGUN:
-            self._map[last] = 0
+    def replaced_by(self, records: Sequence[bytes], more: int = 0) -> tuple[RecordFile, list[int]]:
+        """Return a file that takes the place of this one, and the positions of these records in it.
+
+        It has room for `more` bytes, and for as many again. Raises OSError, and changes nothing then.
+        """
+        needed = more + sum(map(len, records)) + LENGTH_BYTES * (len(records) + 2)
+        path = self.path.with_name(f"{self.path.name}.new")
+        path.unlink(missing_ok=True)
+        try:
+            new = RecordFile(path, max(SMALL_BYTES, 2 * needed))
+        except OSError:
+            path.unlink(missing_ok=True)
+            raise
+        starts = [new.append(record) or 0 for record in records]
+        new.path = path.replace(self.path)
+        self.close()
+        return new, starts
 
     def clear(self) -> None:
         self._map[:LENGTH_BYTES] = END
@@ -132,16 +125,10 @@ class PendingRecords(Generic[Record]):
             with suppress(TypeError):
                 restored(kind, value[1:])
                 self._starts[value[0]] = start
-        self._latest = max(self._starts, default=0)
 
-    def add(self, number: int, record: Record, *, will_begin: bool = False) -> None:
-        """Add a record. Raises OSError if the file is full and cannot grow.
-
-        With `will_begin`, the next process learns whether `begin` was called.
-        """
+    def add(self, number: int, record: Record) -> None:
+        """Add a record. Raises OSError if the file is full and cannot grow."""
         body = marshal.dumps((number, *record))
-        if will_begin:
-            body += _NOT_BEGUN
         with self._lock:
             start = self._file.append(body)
             if start is None:
@@ -149,20 +136,6 @@ class PendingRecords(Generic[Record]):
                 start = self._file.append(body)
                 assert start is not None
             self._starts[number] = start
-            self._latest = number
-
-    def add_all(self, records: Sequence[tuple[Any, ...]], *, will_begin: bool = False) -> None:
-        """As `add`, for at least one record. Each one has its number before its fields."""
-        ending = _NOT_BEGUN * will_begin
-        bodies = [marshal.dumps(record) + ending for record in records]
-        with self._lock:
-            starts = self._file.extend(bodies)
-            if starts is None:
-                self._rewrite(sum(map(len, bodies)) + LENGTH_BYTES * len(bodies))
-                starts = self._file.extend(bodies)
-                assert starts is not None
-            self._starts.update(zip([record[0] for record in records], starts, strict=True))
-            self._latest = records[-1][0]
 
     def remove(self, *numbers: int) -> None:
         """Remove records if they are still there."""
@@ -172,22 +145,6 @@ class PendingRecords(Generic[Record]):
                 self._file.remove(*starts)
             elif starts:
                 self._file.clear()
-
-    def progress(self) -> tuple[int, int]:
-        """Return the numbers of the oldest record that is still there, and of the latest one that was added.
-        Without records, the first number is the higher one."""
-        with self._lock:
-            return next(iter(self._starts), self._latest + 1), self._latest
-
-    def begin(self, number: int) -> None:
-        """Note that the work for this record begins."""
-        with self._lock:
-            if (start := self._starts.get(number)) is not None:
-                self._file.begin(start)
-
-    def not_begun(self) -> set[int]:
-        with self._lock:
-            return {n for n, start in self._starts.items() if self._file.record(start)[-1] == NOT_BEGUN}
 
     def all(self) -> dict[int, Record]:
         """Return the records in the order in which they were added."""
@@ -205,17 +162,5 @@ class PendingRecords(Generic[Record]):
 
     def _rewrite(self, more: int) -> None:
         """Replace the file by one without removed records, and with room for as many again."""
-        old = self._file
-        records = {number: old.record(start) for number, start in self._starts.items()}
-        needed = more + sum(map(len, records.values())) + LENGTH_BYTES * (len(records) + 2)
-        path = old.path.with_name(f"{old.path.name}.new")
-        path.unlink(missing_ok=True)
-        try:
-            new = RecordFile(path, max(SMALL_BYTES, 2 * needed))
-        except OSError:
-            path.unlink()
-            raise
-        self._starts = {number: new.append(record) or 0 for number, record in records.items()}
-        new.path = path.replace(old.path)
-        self._file = new
-        old.close()
+        self._file, starts = self._file.replaced_by([*map(self._file.record, self._starts.values())], more)
+        self._starts = dict(zip(self._starts, starts, strict=True))

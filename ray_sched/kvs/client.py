@@ -227,6 +227,14 @@ class KvsClient:
             return self._submit(write_large(self._exchange, key, lattice, ttl_s, replaces=replaces))
         return self._submit(write(Operation.put({key: lattice}, ttl_s, replaces=replaces)))
 
+    def put_many_future(
+        self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False
+    ) -> Future[None]:
+        """As `put_future`. Several lattices have to be small."""
+        if len(lattices) == 1:
+            return self.put_future(*next(iter(lattices.items())), ttl_s, replaces=replaces)
+        return self._submit(write(Operation.put(lattices, ttl_s, replaces=replaces)))
+
     def put_bytes_future(self, key: str, value: bytes) -> Future[None]:
         return self.put_future(key, self.last_write(key, value), replaces=True)
 

@@ -312,3 +312,7 @@ def _not_loaded(error: Exception) -> BadMessageError:
             "it pickled by value (cloudpickle.register_pickle_by_value)"
         )
     return BadMessageError(f"a pickled value does not load here: {type(error).__name__}: {error}{hint}")
+
+
+NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))
+"""The result of a function that does not exist. The original Cloudburst sends it without a text."""

@@ -12,7 +12,7 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.group import Group
 from ray_sched.core.executing.run_log import FinishedRun
 from ray_sched.errors import NotRunningError
-from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
 
 _ATTACH_S: Final = 5.0
@@ -34,9 +34,9 @@ class GroupView:
         """Return each actor's status by role."""
         return self._ask("status", dict.fromkeys(self._roles(), ()))
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[RecentCall]:
+    def recent_calls(self, after_unix_s: float, most: int) -> list[CallReport]:
         """As `IngressActor.recent_calls`."""
-        found: list[RecentCall] = self._ask_ingress("recent_calls", after_unix_s, most) or []
+        found: list[CallReport] = self._ask_ingress("recent_calls", after_unix_s, most) or []
         return found
 
     def is_waiting(self, call_id: str) -> bool:

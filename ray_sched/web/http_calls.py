@@ -20,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 
 from ray_sched.client.calls.sending import Calls
 from ray_sched.client.future import Future
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -43,6 +44,8 @@ _REFUSAL_S: Final = 0.02
 """Time in which the scheduler usually refuses a call: acceptance has no message of its own."""
 _REMEMBERED: Final = 10_000
 """Started calls that are remembered, for the errors of those that were refused late."""
+
+_DETACHED: Final = Options(detached=True)
 
 _CONTENT_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -196,7 +199,7 @@ class HttpCalls:
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
-        self._calls.sends_batches = self._calls.batches.is_for_server = True
+        self._calls.batches.is_for_server = True
         self._started: OrderedDict[str, Future[Any]] = OrderedDict()
 
     @property
@@ -285,7 +288,9 @@ class HttpCalls:
 
     def _send(self, call: Call, *, is_stored: bool = False, items: Items | None = None) -> Future[Any]:
         try:
-            return self._calls.send(call, _REQUEST_S, is_stored=is_stored, items=items)
+            return self._calls.send(
+                call, _REQUEST_S, options=_DETACHED if is_stored else DEFAULTS, items=items
+            )
         except RaySchedError as error:
             raise problem_of(error) from None
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ray_sched.cluster import names
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
-from ray_sched.core.executing.run_log import RETURNED, FinishedRun
+from ray_sched.core.executing.run_log import FinishedRun
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
@@ -89,7 +89,7 @@ class Live:
             if runs:
                 weight = (runs[-1].number - numbers[role]) / len(runs) if is_known else 1.0
                 for run in runs:
-                    if run.began_unix_s >= self._since and run.error != RETURNED:
+                    if run.began_unix_s >= self._since and run.error != "returned":
                         self._take_run(run, weight, ends)
             self._seen[role] = status[role]["pid"], runs[-1].number if runs else numbers[role]
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ray_sched.cluster import names
-from ray_sched.core.executing.run_log import ALL, CANCELLED, MAX_RETURNED, RETURNED, FinishedRun
-from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.core.executing.run_log import ALL, CANCELLED, MAX_RETURNED, FinishedRun
+from ray_sched.ingress.call_reports import CallReport
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.live import last_functions
@@ -84,7 +84,7 @@ class RecentCalls:
 
 
 def join(
-    calls: Sequence[RecentCall],
+    calls: Sequence[CallReport],
     runs: Mapping[str, Sequence[FinishedRun]],
     status: Mapping[str, Any],
     cancelled: Mapping[str, Any],
@@ -109,7 +109,7 @@ def join(
             own.sort(key=lambda item: item[1].began_unix_s)
         ends = last_functions(dags[call.name]) if call.name in dags else None
         error = call.refused or next((run.error for _, run in own if run.error), "")
-        if error == RETURNED:
+        if error == "returned":
             continue
         if call.id in cancelled or error.startswith(CANCELLED):
             state = "cancelled"

@@ -1,4 +1,4 @@
-"""What a caller with `reply_to` gets: a message with the call's id, and an answer in one of these forms.
+"""The forms of an answer to a call. Clients of 0.2 get each in a message of its own, after the call's id.
 
 A result is a serialized `Value`. The other forms have prefixes with which no `Value` begins.
 """
@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse, parse_text
+from ray_sched.wire.codec import parse_text
 
-RESULTS_ID: Final = "results"
-"""In the place of a call's id: the second part is a `Results` message."""
 STORED, WATCH, PROGRESS = b"stored:", b"watch:", b"running:"
+RESEND: Final = b"resend:"
+"""The call waits for arguments that need no files (`Batch.replaces`)."""
 _IN_FILE: Final = cb.Value(shared="file").SerializeToString()[:2]
-_PREFIXES: Final = STORED, WATCH, PROGRESS, _IN_FILE
+_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, _IN_FILE
 
 
 class AtKey(NamedTuple):
@@ -33,7 +33,7 @@ def will_be_at(key: str) -> bytes:
 
 
 def running(progress: cb.Progress) -> bytes:
-    """Return a progress answer, for callers that want items or prints, or have arguments in files."""
+    """For clients of 0.2. Others get it in `Answers.progress`."""
     return PROGRESS + progress.SerializeToString()
 
 
@@ -43,17 +43,15 @@ def stored_key(answer: bytes) -> str:
 
 
 def is_result(answer: bytes) -> bool:
-    """Return whether `read` returns the answer as it is."""
+    """Return whether an answer is a whole `Value`."""
     return not answer.startswith(_PREFIXES)
 
 
-def read(answer: bytes) -> bytes | cb.Value | cb.Progress | AtKey:
-    """A result stays serialized, unless it is in a file of shared memory. Raises BadMessageError."""
-    if not answer.startswith(_PREFIXES):
-        return answer
-    if answer.startswith(_IN_FILE):
-        return parse(cb.Value, answer)
-    content = answer.partition(b":")[2]
-    if answer.startswith(PROGRESS):
-        return parse(cb.Progress, content)
-    return AtKey(parse_text("key", content), answer.startswith(STORED))
+def is_in_file(answer: bytes) -> bool:
+    """Return whether an answer is a result in a file of shared memory."""
+    return answer.startswith(_IN_FILE)
+
+
+def at_key(answer: bytes) -> AtKey:
+    """Return where the result is, for `stored_at` and `will_be_at`. Raises BadMessageError."""
+    return AtKey(parse_text("key", answer.partition(b":")[2]), answer.startswith(STORED))

@@ -154,19 +154,21 @@ class Value(_message.Message):
     def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., items: _Optional[int] = ...) -> None: ...
 
 class Arguments(_message.Message):
-    __slots__ = ("values", "keywords", "hash", "origin")
+    __slots__ = ("values", "keywords", "hash", "origin", "dependencies")
     VALUES_FIELD_NUMBER: _ClassVar[int]
     KEYWORDS_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    DEPENDENCIES_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedCompositeFieldContainer[Value]
     keywords: _containers.RepeatedScalarFieldContainer[str]
     hash: bytes
     origin: str
-    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ...) -> None: ...
+    dependencies: _containers.RepeatedCompositeFieldContainer[_shared_pb2.KeyVersion]
+    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
-    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "number", "depth", "code", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read", "calls", "takes_batch", "function")
+    __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read", "calls", "function")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -174,9 +176,7 @@ class FunctionCall(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_HINT_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
-    CODE_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     REPLY_TO_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
@@ -193,7 +193,6 @@ class FunctionCall(_message.Message):
     STREAM_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
-    TAKES_BATCH_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     name: str
     request_id: int
@@ -202,9 +201,7 @@ class FunctionCall(_message.Message):
     consistency: ConsistencyType
     locations: _containers.RepeatedScalarFieldContainer[str]
     source_hint: CallSource
-    number: int
     depth: int
-    code: int
     id: str
     reply_to: str
     priority: int
@@ -221,31 +218,20 @@ class FunctionCall(_message.Message):
     stream: bool
     read: int
     calls: _containers.RepeatedScalarFieldContainer[bytes]
-    takes_batch: bool
     function: bytes
-    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., takes_batch: bool = ..., function: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., function: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("source", "number", "item", "lines", "has_files")
+    __slots__ = ("source", "number", "item", "lines")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ITEM_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
-    HAS_FILES_FIELD_NUMBER: _ClassVar[int]
     source: str
     number: int
     item: bytes
     lines: _containers.RepeatedScalarFieldContainer[str]
-    has_files: bool
-    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., has_files: bool = ...) -> None: ...
-
-class Results(_message.Message):
-    __slots__ = ("ids", "values")
-    IDS_FIELD_NUMBER: _ClassVar[int]
-    VALUES_FIELD_NUMBER: _ClassVar[int]
-    ids: _containers.RepeatedScalarFieldContainer[str]
-    values: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas")
@@ -361,7 +347,7 @@ class GenericResponse(_message.Message):
     def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DagSchedule(_message.Message):
-    __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "number", "depth", "code", "reply_to", "whole", "codes", "time_limit_ms", "once", "as_json", "traceparent", "prints")
+    __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "depth")
     class LocationsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -376,13 +362,6 @@ class DagSchedule(_message.Message):
         key: str
         value: Arguments
         def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Arguments, _Mapping]] = ...) -> None: ...
-    class CodesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: int
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     DAG_FIELD_NUMBER: _ClassVar[int]
     TARGET_FUNCTION_FIELD_NUMBER: _ClassVar[int]
@@ -395,17 +374,7 @@ class DagSchedule(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     START_TIME_FIELD_NUMBER: _ClassVar[int]
     CONTINUATION_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
-    CODE_FIELD_NUMBER: _ClassVar[int]
-    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
-    WHOLE_FIELD_NUMBER: _ClassVar[int]
-    CODES_FIELD_NUMBER: _ClassVar[int]
-    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
-    ONCE_FIELD_NUMBER: _ClassVar[int]
-    AS_JSON_FIELD_NUMBER: _ClassVar[int]
-    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
-    PRINTS_FIELD_NUMBER: _ClassVar[int]
     id: str
     dag: Dag
     target_function: str
@@ -418,18 +387,8 @@ class DagSchedule(_message.Message):
     client_id: str
     start_time: float
     continuation: Continuation
-    number: int
     depth: int
-    code: int
-    reply_to: str
-    whole: bool
-    codes: _containers.ScalarMap[str, int]
-    time_limit_ms: int
-    once: str
-    as_json: bool
-    traceparent: str
-    prints: int
-    def __init__(self, id: _Optional[str] = ..., dag: _Optional[_Union[Dag, _Mapping]] = ..., target_function: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., triggers: _Optional[_Iterable[str]] = ..., locations: _Optional[_Mapping[str, str]] = ..., arguments: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., start_time: _Optional[float] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., number: _Optional[int] = ..., depth: _Optional[int] = ..., code: _Optional[int] = ..., reply_to: _Optional[str] = ..., whole: bool = ..., codes: _Optional[_Mapping[str, int]] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., prints: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., dag: _Optional[_Union[Dag, _Mapping]] = ..., target_function: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., triggers: _Optional[_Iterable[str]] = ..., locations: _Optional[_Mapping[str, str]] = ..., arguments: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., start_time: _Optional[float] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class DagTrigger(_message.Message):
     __slots__ = ("id", "target_function", "source", "arguments", "version_locations", "dependencies")

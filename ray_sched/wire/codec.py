@@ -24,8 +24,8 @@ and its name, with spaces between them. See `core/calls/programs.py`."""
 GOODBYE: Final = b"ray_sched:goodbye "
 """A connect request that begins with this reports the end of a program. Then comes the program's id."""
 
-BATCH_CALLS: Final = 100
-"""Calls, or results, in one message."""
+BATCH_CALLS: Final = 500
+"""Calls in one request."""
 BATCH_BYTES: Final = 30_000
 """A message with so many bytes takes no further call, and a larger call travels alone."""
 MAX_UNREAD_ITEMS: Final = 256
@@ -124,21 +124,6 @@ def delimited(field: int, payload: bytes) -> bytes:
     return _TAGS[field] + (_LENGTHS[length] if length < 1024 else varint(length)) + payload
 
 
-def in_batches(calls: list[bytes]) -> list[bytes]:
-    """Return serialized `FunctionCall`s in fewer ones."""
-    batches: list[list[bytes]] = []
-    size = BATCH_BYTES
-    for call in calls:
-        size += len(call)
-        if size >= BATCH_BYTES:
-            batches.append([])
-            size = len(call)
-        batches[-1].append(call)
-    return [
-        batch[0] if len(batch) == 1 else cb.FunctionCall(calls=batch).SerializeToString() for batch in batches
-    ]
-
-
 # --- replies ---
 
 
@@ -161,11 +146,15 @@ def accepted(response_id: str) -> bytes:
     return OK.body + delimited(cb.GenericResponse.RESPONSE_ID_FIELD_NUMBER, response_id.encode())
 
 
+def code_of(error: Exception) -> cb.CloudburstError:
+    """Return an error's code. Unknown errors become EXECUTION_ERROR."""
+    return next((CODES[kind] for kind in type(error).__mro__ if kind in CODES), cb.EXECUTION_ERROR)
+
+
 def refusal(error: Exception) -> Reply:
-    """Return the reply to a request that failed. Unknown errors become EXECUTION_ERROR."""
-    code = next((CODES[kind] for kind in type(error).__mro__ if kind in CODES), cb.EXECUTION_ERROR)
+    """Return the reply to a request that failed."""
     retry_after_ms = RETRY_AFTER_MS if isinstance(error, errors.QueueFullError) else 0
-    response = cb.GenericResponse(error=code, retry_after_ms=retry_after_ms)
+    response = cb.GenericResponse(error=code_of(error), retry_after_ms=retry_after_ms)
     return Reply(response.SerializeToString(), str(error) or type(error).__name__)
 
 

@@ -1,3 +1,4 @@
+from ray_sched.wire import calls_pb2 as _calls_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -14,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "reconnections", "has_load", "received", "open", "least_depth", "run_times", "busy", "done_s", "kind", "ended", "died", "takes_batch", "received_before", "serves_ours")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "open", "least_depth", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -22,20 +23,20 @@ class ThreadStatus(_message.Message):
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
-    RECONNECTIONS_FIELD_NUMBER: _ClassVar[int]
-    HAS_LOAD_FIELD_NUMBER: _ClassVar[int]
-    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    SERVES_OURS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     LEAST_DEPTH_FIELD_NUMBER: _ClassVar[int]
+    IS_LATE_FIELD_NUMBER: _ClassVar[int]
     RUN_TIMES_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
-    DONE_S_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    ENDED_FIELD_NUMBER: _ClassVar[int]
-    DIED_FIELD_NUMBER: _ClassVar[int]
-    TAKES_BATCH_FIELD_NUMBER: _ClassVar[int]
-    RECEIVED_BEFORE_FIELD_NUMBER: _ClassVar[int]
-    SERVES_OURS_FIELD_NUMBER: _ClassVar[int]
+    LAST_RUN_FIELD_NUMBER: _ClassVar[int]
+    LAST_RUN_AGE_US_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_REPORT_FIELD_NUMBER: _ClassVar[int]
+    WANTS_RECEIPT_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -43,31 +44,21 @@ class ThreadStatus(_message.Message):
     running: bool
     type: ExecutorType
     process: int
-    reconnections: int
-    has_load: bool
-    received: _containers.RepeatedScalarFieldContainer[int]
+    kind: str
+    serves_ours: bool
+    session: int
+    pid: int
     open: int
     least_depth: int
+    is_late: bool
     run_times: _containers.RepeatedCompositeFieldContainer[RunTime]
     busy: float
-    done_s: float
-    kind: str
-    ended: _containers.RepeatedCompositeFieldContainer[Ended]
-    died: _containers.RepeatedScalarFieldContainer[str]
-    takes_batch: bool
-    received_before: _containers.RepeatedScalarFieldContainer[int]
-    serves_ours: bool
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., reconnections: _Optional[int] = ..., has_load: bool = ..., received: _Optional[_Iterable[int]] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., done_s: _Optional[float] = ..., kind: _Optional[str] = ..., ended: _Optional[_Iterable[_Union[Ended, _Mapping]]] = ..., died: _Optional[_Iterable[str]] = ..., takes_batch: bool = ..., received_before: _Optional[_Iterable[int]] = ..., serves_ours: bool = ...) -> None: ...
-
-class Ended(_message.Message):
-    __slots__ = ("function", "done", "failed")
-    FUNCTION_FIELD_NUMBER: _ClassVar[int]
-    DONE_FIELD_NUMBER: _ClassVar[int]
-    FAILED_FIELD_NUMBER: _ClassVar[int]
-    function: str
-    done: int
-    failed: int
-    def __init__(self, function: _Optional[str] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ...) -> None: ...
+    last_run: int
+    last_run_age_us: int
+    reports: _containers.RepeatedCompositeFieldContainer[_calls_pb2.Report]
+    oldest_report: int
+    wants_receipt: bool
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds", "is_first")

@@ -68,7 +68,7 @@ SCHEDULER: Final = (
     Port(DAG_CALL, "DAG call", True),
     Port(DAG_DELETE, "DAG delete", True, is_small=True),
     Port(CALL_QUEUE, "call queue", False),
-    Port(STATUS, "status", False, FROM_EXECUTORS, is_small=True),
+    Port(STATUS, "status", False, FROM_EXECUTORS),
     Port(SCHEDULER_UPDATE, "scheduler update", False, FROM_GROUP, is_small=True),
     Port(PIN_ACCEPT, "pin accept", False, FROM_EXECUTORS, is_small=True),
     Port(CONTINUATION, "continuation", False, FROM_EXECUTORS),

@@ -118,6 +118,8 @@ LITERAL_ADDRESS: Final = re.compile(
 ADDRESS: Final = re.compile(r"tcp://(\[[0-9A-Fa-f:.]{2,64}\]|[A-Za-z0-9._-]{1,253}):(\d{1,5})" + _KEY)
 """A ZeroMQ address with an IP address or a host name."""
 REFUSAL_S: Final = 3.0
+GREETING: Final = b"\xff"
+"""The first byte that ZeroMQ sends on a new connection."""
 
 
 def refuses(address: str) -> bool:
@@ -130,6 +132,16 @@ def refuses(address: str) -> bool:
             return False
     except ConnectionRefusedError:
         return True
+    except OSError:
+        return False
+
+
+def greets(ip: str, port: int) -> bool:
+    """Return whether ZeroMQ greets a new connection. It does so while Python is busy, but not if the process
+    is suspended."""
+    try:
+        with sockets.create_connection((ip, port), REFUSAL_S) as connection:
+            return connection.recv(1) == GREETING
     except OSError:
         return False
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 from hypothesis import given
 from hypothesis import strategies as st
+from ray_sched.core.calls.lost_calls import OpenCalls
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.executing.events import (
     AnswerPin,
     CallArrived,

@@ -14,11 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ray_sched.core.calls.lost_calls import Check, OpenCallReports, judge
+from ray_sched.core.calls.waiting_calls import WaitingCall
+from ray_sched.ingress.call_log import CallLog
+
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.lost_calls import Check, OpenCallReports, judge
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.calls.waiting_calls import WaitingCall
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_queue import (
@@ -35,7 +37,6 @@ from ray_sched.core.executing.run_queue import (
     TriggerArrived,
 )
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress.call_log import CallLog
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.journal.record_file import PendingRecords

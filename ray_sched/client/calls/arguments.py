@@ -8,29 +8,40 @@ from __future__ import annotations
 
 import concurrent.futures
 import itertools
-from collections.abc import Callable, Sequence
-from typing import Any, Final, cast
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from ray_sched.blobs.shared_files import OwnFile
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
+from ray_sched.core.calls.call import Header
 from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import error_in, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
+Given = cb.Arguments | cb.DagCall
+"""The arguments of a function, or of a DAG and its continuations."""
+
 
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = ("files", "futures")
+    __slots__ = ("files", "futures", "takes_files")
 
     def __init__(self) -> None:
         self.futures: list[tuple[cb.Value, Future[Any]]] = []
         """Each with the place of its result in the message."""
+        self.takes_files = False
         self.files: list[OwnFile] = []
         """In shared memory."""
+
+    @property
+    def size(self) -> int:
+        """The bytes in files, also in those of results."""
+        results = [future.file for _, future in self.futures if isinstance(future.file, OwnFile)]
+        return sum(file.size for file in (*self.files, *results))
 
 
 NO_DEPENDENCIES: Final = ArgumentDependencies()
@@ -46,6 +57,7 @@ def add_arguments(
     """
     if not isinstance(given, (list, tuple)):
         raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
+    needs.takes_files = shares
     for number, argument in enumerate(given, 1):
         if isinstance(argument, Future) and argument.key is None:
             needs.futures.append((arguments.values.add(), argument))
@@ -86,6 +98,8 @@ def when_complete(
                     future.result(0)  # raises the function's own error
                 place.CopyFrom(value)
                 place.whole = True
+                if value.shared and not needs.takes_files:
+                    _take_content(place)
             send()
         except concurrent.futures.CancelledError:
             fail(ExecutionError(f"{what} did not run: an argument was cancelled"))
@@ -96,29 +110,22 @@ def when_complete(
         future.add_done_callback(on_done)
 
 
-def messages_in(call: cb.FunctionCall | cb.DagCall) -> Sequence[cb.FunctionCall | cb.DagCall]:
-    """Return a call and its continuations."""
-    messages = [call]
-    while isinstance(call, cb.DagCall) and call.HasField("continuation"):
-        call = call.continuation.call
-        messages.append(call)
-    return messages
+def arguments_in(given: Given) -> Mapping[str, cb.Arguments]:
+    """Return the arguments by function."""
+    return given.function_args if isinstance(given, cb.DagCall) else {"": given}
 
 
-def arguments_in(call: cb.FunctionCall | cb.DagCall) -> list[cb.Arguments]:
-    if isinstance(call, cb.FunctionCall):
-        return [call.arguments]
-    return [
-        each for message in messages_in(call) for each in cast(cb.DagCall, message).function_args.values()
-    ]
-
-
-def move_into_message(call: cb.FunctionCall | cb.DagCall) -> None:
-    """Replace arguments in shared memory by their content."""
-    for arguments in arguments_in(call):
-        arguments.origin = ""
-        for value in arguments.values:
+def without_files(header: Header, arguments: bytes) -> bytes:
+    """Return the arguments of a call with the content of each file in its place."""
+    given: Given = cb.DagCall.FromString(arguments) if header.is_dag else cb.Arguments.FromString(arguments)
+    for each in arguments_in(given).values():
+        for value in each.values:
             if value.shared:
-                whole = value.whole
-                value.CopyFrom(to_value(from_value(value)))
-                value.whole = whole
+                _take_content(value)
+    return given.SerializeToString()
+
+
+def _take_content(value: cb.Value) -> None:
+    whole = value.whole
+    value.CopyFrom(to_value(from_value(value)))
+    value.whole = whole

@@ -1,4 +1,4 @@
-"""Calls that are made together share a message.
+"""Sends calls to our scheduler. Those that are made together share a `Submit` message.
 
 A call is sent at once, unless others were made just before it and have no results yet. Then it waits for
 further ones: until the message is full, the program waits for a result, its event loop takes a turn, or
@@ -11,65 +11,90 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
+from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.presence import at_exit
 from ray_sched.errors import RaySchedError
+from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.codec import BATCH_BYTES, BATCH_CALLS, WANTS_REASON, parse
+from ray_sched.wire.codec import BATCH_BYTES, BATCH_CALLS, OK, parse
+from ray_sched.wire.message_types import SUBMIT
 
 ALONE: Final = 3
 """So many calls without a result are never delayed."""
 WAIT_S: Final = 0.001
-TAKES_BATCH: Final = cb.FunctionCall(takes_batch=True).SerializeToString()
+_header: Final = attrgetter("header")
 
 
 class Batches:
-    """Thread-safe. `on_refused` gets the id of a call and the reply to it, or the reason why there is
-    none."""
+    """Thread-safe. `on_refused` gets a call and the reply to it, or the reason why there is none."""
 
     def __init__(
-        self, connection: Connection, on_refused: Callable[[str, list[bytes] | RaySchedError], None]
+        self, connection: Connection, on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None]
     ) -> None:
         self._connection = connection
         self._on_refused = on_refused
-        self._lock = threading.Lock()
-        self._calls: dict[str, bytes] = {}
+        self._lock = threading.RLock()
+        self._calls: list[OpenCall] = []
         self._bytes = 0
-        self._timeout_s = self._called_at = 0.0
-        self._has_timer = self._is_used = False
+        self._called_at = 0.0
+        self._has_timer = False
         self.is_for_server = False
         """Whether the caller's event loop never blocks. Then calls wait for its next turn, and no longer."""
 
-    def add(self, id: str, message: bytes, timeout_s: float, in_flight: int, now: float) -> bool:
-        """Return False if the call has to be sent by itself, now."""
-        is_close, self._called_at = now - self._called_at < WAIT_S, now
+    def add(self, call: OpenCall, in_flight: int) -> None:
+        """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
+        is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
         has_company = in_flight > 1 if self.is_for_server else in_flight > ALONE and is_close
-        if not has_company or len(message) >= BATCH_BYTES or timeout_s != self._timeout_s:
-            self.send()
-            self._timeout_s = timeout_s
-            return False
+        size = len(call.arguments)
         with self._lock:
-            self._calls[id] = message + TAKES_BATCH
-            self._bytes += len(message)
-            if len(self._calls) == 1:
+            calls = self._calls
+            if calls and (size >= BATCH_BYTES or call.timeout_s != calls[0].timeout_s):
+                self.send()
+            if not self._calls and (not has_company or size >= BATCH_BYTES):
+                self._submit([call])
+                return
+            calls = self._calls
+            self._bytes += size if calls and calls[-1].header is call.header else size + len(call.header)
+            calls.append(call)
+            if not has_company or len(calls) >= BATCH_CALLS or self._bytes >= BATCH_BYTES:
+                self.send()
+            elif len(calls) == 1:
                 self._plan()
-            elif len(self._calls) >= BATCH_CALLS or self._bytes >= BATCH_BYTES:
-                self._send()
-        return True
 
     def send(self) -> None:
         """Send the calls that wait."""
-        if self._calls:
-            with self._lock:
-                self._send()
+        if not self._calls:
+            return
+        with self._lock:
+            calls = self._calls
+            try:
+                if calls:
+                    self._submit(calls)
+                return
+            except RaySchedError as error:
+                failure = error
+            finally:  # only now: another thread must not find the list empty, and overtake them
+                self._calls, self._bytes = [], 0
+        self._on_reply(calls, failure)
+
+    def replace_arguments(
+        self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]
+    ) -> None:
+        """Send the arguments of an open call again. `on_reply` is called if the scheduler does not take
+        them."""
+        self.send()
+        batch = pb.Batch(ids=[call.future.id], arguments=[call.arguments], replaces=True)
+        self._request(
+            [batch], call, f"send the arguments of {call.future.what}", partial(_refusal_to, on_reply)
+        )
 
     def _plan(self) -> None:
-        if not self._is_used:
-            self._is_used = True
-            at_exit(self.send)
         if (loop := asyncio._get_running_loop()) is not None:
             loop.call_soon(self.send)
         if not self._has_timer and not (loop and self.is_for_server):
@@ -80,20 +105,50 @@ class Batches:
         self._has_timer = False
         self.send()
 
-    def _send(self) -> None:
-        if calls := self._calls:
-            parts = [cb.FunctionCall(calls=calls.values()).SerializeToString(), WANTS_REASON]
-            what, on_reply = f"send {len(calls)} calls", partial(self._on_reply, [*calls])
-            try:
-                self._connection.send_request(ports.FUNCTION_CALL, parts, what, self._timeout_s, on_reply)
-            finally:
-                self._calls, self._bytes = {}, 0
+    def _submit(self, calls: list[OpenCall]) -> None:
+        batches = []
+        for header, group in groupby(calls, _header):
+            alike = [*group]
+            ids, arguments = [call.future.id for call in alike], [call.arguments for call in alike]
+            batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
+        what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
+        self._request(batches, calls[0], what, partial(self._on_reply, calls))
 
-    def _on_reply(self, ids: list[str], reply: list[bytes] | RaySchedError) -> None:
-        response = (
-            cb.GenericResponse() if isinstance(reply, RaySchedError) else parse(cb.GenericResponse, reply[0])
-        )
-        for id in () if response.success else ids:
-            self._on_refused(id, reply)
-        for refused, reason in zip(response.refused, response.reasons, strict=True):
-            self._on_refused(refused.response_id, [refused.SerializeToString(), reason.encode()])
+    def _request(
+        self,
+        batches: list[pb.Batch],
+        call: OpenCall,
+        what: str,
+        on_reply: Callable[[list[bytes] | RaySchedError], None],
+    ) -> None:
+        body = pb.Submit(batches=batches).SerializeToString()
+        timeout_s = call.timeout_s + len(body) // SLOWEST_BYTES_PER_S
+        self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
+
+    def _on_reply(self, calls: list[OpenCall], reply: list[bytes] | RaySchedError) -> None:
+        refusals = _refusals(reply)
+        for call in calls:
+            if refusals and (refusal := refusals.get(call.future.id) or refusals.get("")):
+                self._on_refused(call, refusal)
+            else:
+                call.is_accepted = True
+
+
+def _refusals(reply: list[bytes] | RaySchedError) -> dict[str, list[bytes] | RaySchedError]:
+    """Return the reply for each refused call by its id, or for all calls by ""."""
+    if isinstance(reply, RaySchedError):
+        return {"": reply}
+    if reply[0] == OK.body:
+        return {}
+    response = parse(cb.GenericResponse, reply[0])
+    if not response.success:
+        return {"": reply}
+    refused = zip(response.refused, response.reasons, strict=True)
+    return {each.response_id: [each.SerializeToString(), reason.encode()] for each, reason in refused}
+
+
+def _refusal_to(
+    on_refused: Callable[[list[bytes] | RaySchedError], None], reply: list[bytes] | RaySchedError
+) -> None:
+    for refusal in _refusals(reply).values():
+        on_refused(refusal)

@@ -3,8 +3,8 @@
 Each thread sends its own requests. A thread that waits for a result also receives, for all threads: that
 saves a switch between threads for each call. While no thread waits, the connection's own thread receives.
 
-Usually there is a connection for each port of the scheduler, and executors send results to an address of this
-machine. With `relay_port`, everything goes over a single connection to the relay (see `link.py`).
+Usually there is a connection for each port of the scheduler, and the scheduler sends results to an address of
+this machine. With `relay_port`, everything goes over a single connection to the relay (see `link.py`).
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ import zmq
 from ray_sched.blobs.shared_memory import NearMark, is_near
 from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket, take_messages
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
-from ray_sched.wire.codec import ACCEPTED
+from ray_sched.wire.codec import ACCEPTED, OK
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.ports import CALL_PORTS, FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
 from ray_sched.wire.readiness import HAS_EPOLL, READABLE, Readiness, Socket, Waker, has_message
 from ray_sched.wire.sockets import new_context
 
@@ -79,7 +79,7 @@ class Connection:
         self._ip = host
         self._relay_port = relay_port
         self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
-        """Is called with a call's id and its result, or where the result is (see `wire/answer_forms.py`)."""
+        """Is called with the two parts of each message to `reply_to`."""
         self._keys = keys
         self._context = new_context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
@@ -117,6 +117,7 @@ class Connection:
         self._closed = False
         self._results_read: deque[list[bytes]] = deque()
         """Results that `on_result` has not got yet."""
+        self._delivering = threading.Lock()
         self._thread_state = _ThreadState()
         self._pid = os.getpid()
         self._wake = Waker()
@@ -136,7 +137,7 @@ class Connection:
 
     @property
     def reply_to(self) -> str:
-        """The address to which executors send results. Through a relay, it is known after the first reply."""
+        """The address to which results are sent. Through a relay, it is known after the first reply."""
         return self._address if self._link is None else self._link.addresses[0]
 
     def address_of(self, port: int) -> str:
@@ -211,8 +212,9 @@ class Connection:
         self._is_done(replied, math.inf)
         return replied.result()
 
-    def has_unaccepted_calls(self) -> bool:
-        return any(request.port in CALL_PORTS for request in self._requests.copy().values())
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
         """Wait until there is a reply, or until the time is over."""
@@ -341,7 +343,7 @@ class Connection:
         polled = self._readiness.poll(max(0.0, min(until, self._next_due) - time.monotonic()))
         now = time.monotonic()
         messages: list[list[bytes]] = []
-        replies: list[tuple[_Request | None, list[bytes]]] = []
+        replies: list[tuple[_Request, list[bytes]]] = []
         with self._lock:
             self._next_due = math.inf
             if self._has_unsent:
@@ -356,32 +358,32 @@ class Connection:
                 if len(message) == 2:
                     self._results_read.append(message)
                 else:
-                    replies.append((self._request_of(message), message))
+                    replies += self._requests_of(message)
             due = self._take_due(now)
         state = self._thread_state
         is_nested, state.is_in_callback = state.is_in_callback, True
         try:
             if replies or due:
                 self._run_callbacks(replies, due)
-            while self._results_read and not is_nested:  # else a callback waits for a reply, not for results
+            # A callback that waits for a reply gets no results. One thread delivers them, in order.
+            while self._results_read and not is_nested and self._delivering.acquire(blocking=False):
                 try:
-                    id, value = self._results_read.popleft()
-                except IndexError:  # another thread was faster
-                    break
-                self._run_callback(self.on_result, id.decode(errors="replace"), value)
+                    while self._results_read:
+                        kind, body = self._results_read.popleft()
+                        self._run_callback(self.on_result, kind.decode(errors="replace"), body)
+                finally:
+                    self._delivering.release()
         finally:
             state.is_in_callback = is_nested
 
     def _run_callbacks(
-        self, replies: list[tuple[_Request | None, list[bytes]]], due: list[Callable[[], None]]
+        self, replies: list[tuple[_Request, list[bytes]]], due: list[Callable[[], None]]
     ) -> None:
-        for request, reply in replies:
-            if request is not None:
-                parts = reply[2:]
-                is_valid = len(parts) in (1, 2)
-                self._run_callback(
-                    request.on_reply, parts if is_valid else BadMessageError(f"a reply of {len(parts)} parts")
-                )
+        for request, parts in replies:
+            is_valid = len(parts) in (1, 2)
+            self._run_callback(
+                request.on_reply, parts if is_valid else BadMessageError(f"a reply of {len(parts)} parts")
+            )
         for function in due:
             self._run_callback(function)
 
@@ -399,14 +401,15 @@ class Connection:
             waiting = [port for port in waiting if port.unsent and port not in blocked]
         self._has_unsent = bool(blocked)
 
-    def _request_of(self, reply: list[bytes]) -> _Request | None:
-        """Return the request of a reply; None if it has timed out, or if the reply only accepts calls."""
-        if reply[0] != ACCEPTED:
-            return self._requests.pop(int.from_bytes(reply[0], "little"), None)
-        numbers = reply[-1]
-        for start in range(0, len(numbers), len(ACCEPTED)):
-            self._requests.pop(int.from_bytes(numbers[start : start + len(ACCEPTED)], "little"), None)
-        return None
+    def _requests_of(self, reply: list[bytes]) -> list[tuple[_Request, list[bytes]]]:
+        """Return the requests that a message answers and that have not timed out, each with its reply."""
+        numbers, parts = (reply[-1], [OK.body]) if reply[0] == ACCEPTED else (reply[0], reply[2:])
+        starts = range(0, len(numbers), len(ACCEPTED))
+        requests = [
+            self._requests.pop(int.from_bytes(numbers[at : at + len(ACCEPTED)], "little"), None)
+            for at in starts
+        ]
+        return [(request, parts) for request in requests if request is not None]
 
     def _take_due(self, now: float) -> list[Callable[[], None]]:
         """Return the functions of timers and time-outs that are due."""

@@ -6,6 +6,7 @@ Calls with the same `key` run only once if both fingerprints are equal. Comments
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from typing import Any
 
 from ray_sched.code.captured import Captured
@@ -20,9 +21,9 @@ def fingerprint_of(captured: Captured) -> str:
     return hashlib.sha256("\n".join(sorted(parts)).encode()).hexdigest()[:16]
 
 
-def hash_arguments(call: cb.FunctionCall | cb.DagCall) -> None:
-    """Add the hashes of the arguments to a call."""
-    for given in [call.arguments] if isinstance(call, cb.FunctionCall) else call.function_args.values():
+def hash_arguments(arguments: Iterable[cb.Arguments]) -> None:
+    """Set the field `hash` of each."""
+    for given in arguments:
         hashes = [*map(_argument, given.values)]
         by_name = sorted(zip(reversed(given.keywords), reversed(hashes), strict=False))
         positional = hashes[: len(hashes) - len(by_name)]

@@ -49,6 +49,7 @@ _ORIGINAL_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "b
 
 # fmt: off
 _REMOVED: Final = frozenset((
+    "constants.call_log_bytes",
     "answer_timeout_s", "background_nice", "ray_timeout_s", "remembered", "policy.backoff_lone_executor",
     "scheduler.heartbeat_s", "scheduler.max_control_bytes", "scheduler.max_name_bytes",
     "scheduler.max_dag_functions", "scheduler.max_executors", "scheduler.request_timeout_s",

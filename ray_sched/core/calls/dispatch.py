@@ -1,323 +1,143 @@
-"""Is a call sent, does it wait, or is it refused?
+"""Which QUEUED calls go to which executor, and when?
 
-It is sent if an executor has room and no other call waits for that: `choice.py` picks the executor, and
-`call_messages.py` writes the bytes. Otherwise it waits (`waiting_calls.py`). It is refused if no executor can
-come for it.
+Calls wait in `queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one header
+that follow each other go together, as many as fit. A DAG whose functions only original executors hold goes to
+these at once.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from operator import attrgetter
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Final, Protocol
 
-from ray_sched.core.calls.call_messages import (
-    CallMessages,
-    Sends,
-    common_fields,
-    for_original,
-    with_temporary_key,
-)
-from ray_sched.core.calls.destination import Destination, of_one_shot
-from ray_sched.core.calls.waiting_calls import CallerId, CallQueue, WaitingCall, WaitingCalls
+from ray_sched.config import Config
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.queue import CallQueue, WaitingCalls
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.steps import DagRun
+from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
 from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.registry import SEVERAL
+from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
-from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import COUNT_MASK, ExecutorTable
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.original_executors import (
     check_arguments,
     check_dag_arguments,
     pick_holders,
-    runs_on_reporting,
+    runs_on_ours,
 )
+from ray_sched.core.placement.references import may_refer, references_of
 from ray_sched.core.placement.reserve import Reserve
 from ray_sched.core.placement.scaling import ToAdd
-from ray_sched.core.policies import Policy, Rng
-from ray_sched.core.stats.arrivals import MAX_NAME, Arrivals
-from ray_sched.core.stats.history import Decisions
+from ray_sched.core.policies import Policy, Request, Rng
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2, kinds
+from ray_sched.wire import kinds
 from ray_sched.wire.codec import parse
-from ray_sched.wire.kinds import CPU
-
-Dispatched = tuple[str, Sends]
-"""The id for the reply, and the messages to send; none if the call waits. A plain tuple, because making a
-named one takes as long as choosing an executor."""
-
-ALIKE: Final = attrgetter(
-    "name", "reply_to", "response_key", "once", "kind", "depth", "priority", "consistency"
-)
-"""What matters of a call here, besides its id and its arguments."""
 
 NO_EXECUTOR_S: Final = 60.0
 """Time that calls wait while no executor is known that could run them, and no further one is going to start:
 it may be restarting."""
+MAX_RUNS_AT_ONCE: Final = 200
+"""Messages that are sent before the Ingress looks at its ports again."""
 
 
-class Followers(NamedTuple):
-    calls: list[WaitingCall]
-    numbers: list[int]
-    """Of their runs."""
-    messages: list[bytes]
+class Owner(Protocol):
+    """What the dispatcher needs of `CallOwner`."""
+
+    def dag_run_of(self, step: Call) -> DagRun: ...
+    def expand(self, call: Call, plan: Plan, now: float) -> None: ...
+    def on_handed_over(self, call: Call, now: float) -> None: ...
+    def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None: ...
 
 
 class Dispatcher:
     def __init__(
         self,
-        table: ExecutorTable,
-        plans: Mapping[str, Plan],
+        config: Config,
+        owner: Owner,
+        table: CallTable,
+        executors: ExecutorTable,
+        sessions: Sessions,
+        effects: Effects,
         policy: Policy,
         rng: Rng,
-        arrivals: Arrivals,
-        remembered: int = 1000,
-        *,
-        max_waiting_calls: int = 1_000_000,
-        max_waiting_bytes: int = 2**30,
-        refuses_when_overloaded: bool = True,
-        first_number: int = 1,
-        ingress: int = 0,
-        known_kinds: Sequence[str] = kinds.BUILT_IN,
     ) -> None:
-        """`remembered` is the number of decisions that are kept for `ray-sched why`.
-
-        If `refuses_when_overloaded`, a call is refused when the policy's limits leave no executor for it.
-        For `ingress` see `CallMessages`.
-        """
-        self.decisions = Decisions(remembered)
-        self.waiting = WaitingCalls(max_waiting_calls, max_waiting_bytes)
-        self._remember = self.decisions.add
-        self._table = table
-        self._plans = plans
-        self._policy = policy
-        self._choice = Choice(table, policy, rng)
-        self._reserves = {kind: Reserve(table, kind) for kind in known_kinds}
-        self._rng = rng
-        self._arrivals = arrivals
-        self._refuses_when_overloaded = refuses_when_overloaded
-        self.ingress = ingress
-        self.messages = CallMessages(ingress)
-        self._process = ingress << 96
-        self._numbers = itertools.count(first_number)
-        self._no_executor_since: dict[CallQueue, float] = {}
-        self.to_add = ToAdd()
-        self._known_kinds = known_kinds
+        self.waiting = WaitingCalls()
+        self.arrivals = Arrivals()
+        self.plans: dict[str, Plan] = {}
         self.function_kinds: Mapping[str, str] = {}
         """The kinds of executors with which functions were registered."""
+        self.codes: dict[str, int] = {}
+        """When each function was registered, in Unix microseconds. Calls from then on run that code."""
+        self.to_add = ToAdd()
+        self.sent = 0
+        """How many calls were sent."""
+        self._owner = owner
+        self._table = table
+        self._executors = executors
+        self._sessions = sessions
+        self._effects = effects
+        self._policy = policy
+        self._rng = rng
+        self._choice = Choice(executors, policy, rng)
+        self._known_kinds = tuple(config.kinds)
+        self._reserves = {kind: Reserve(executors, kind) for kind in self._known_kinds}
+        self._refuses_when_overloaded = config.policy.overload == "refuse"
+        self._no_executor_since: dict[CallQueue, float] = {}
 
-    def new_id(self) -> str:
-        """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
-        random numbers repeat after a restart."""
-        digits = (self._rng.getrandbits(128) ^ self._process).to_bytes(16, "big").hex()
-        return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:]}"
+    # --- into the queue ---
 
-    def has_received_all(self, status: internal_pb2.ThreadStatus) -> bool:
-        """Return whether no call is on its way to the executor that reports this."""
-        executor = self._table.executors.get((status.ip, status.tid))
-        return executor is not None and executor.sent == self._received(status)
+    def has_room(self, header: Header) -> bool:
+        """Return whether a new call would not have to wait."""
+        plan = self.plans.get(header.name) if header.is_dag else None
+        if plan is not None and not runs_on_ours(self._executors, plan):
+            return True
+        kind = plan.kinds[0] if plan else self._kind_of(header)
+        pools = self._executors.room[kind], self._executors.free[kind]
+        is_first = all(queue.deepest < 0 for queue in self.waiting.lanes[kind])
+        return is_first and any(pool.available.items for pool in pools)
 
-    def _received(self, status: internal_pb2.ThreadStatus) -> int:
-        """Return how many runs from here the executor has received."""
-        numbers = [number & COUNT_MASK for number in status.received if number >> 32 == self.ingress]
-        return numbers[-1] if numbers else 0
+    def place(self, calls: Sequence[Call], now: float, *, is_new: bool = False, first: bool = False) -> None:
+        """Let QUEUED calls with one header wait, `first` before all others of their function.
 
-    def on_load(self, address: Address, status: internal_pb2.ThreadStatus, now: float) -> None:
-        if not status.open and self._table.is_still_idle(address, status.least_depth, now):
-            return
-        received = self._received(status)
-        for run in status.run_times:
-            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self._table.run_us):
-                self._table.set_run_time(run.function, run.microseconds)
-        self._table.on_load(address, received, status.open, status.least_depth, now)
-
-    # --- new calls ---
-
-    def place(
-        self, call: cb.FunctionCall, now: float, client: CallerId = b"", message: bytes = b""
-    ) -> Dispatched:
-        """Place a one-shot call, or let it wait. `message` is the serialized call, if the caller has it.
-
-        Raises NoResourcesError, BadMessageError.
+        Raises RaySchedError if none of them can run, and has then changed nothing. Only a call that `is_new`
+        is refused for a lack of executors. Give it the calls of a DAG one by one.
         """
-        name, key, id = call.name, call.response_key or call.id, call.id
-        if not name:
-            raise BadMessageError("a call has to name its function")
-        kind = call.kind or self.function_kinds.get(name.removesuffix(SEVERAL), CPU)
-        if kind not in self._known_kinds:
-            raise BadMessageError(kinds.unknown(kind, self._known_kinds))
-        message, queue = message or call.SerializeToString(), self.waiting.lanes[kind].one_shot
-        client, depth, run_us = call.reply_to or client, call.depth, self._table.run_us.get(name, LONG_US)
-        executor = None if depth else self._reserved_for(queue, client, run_us, now)
-        if executor is None and queue.deepest < 0:
-            executor = self._choice.for_call(name, kind, message, now, call)
-        if executor is None and not depth and (queue.deepest < 0 or queue in self._no_executor_since):
-            self._check_may_wait(name, kind, id or key, now)
-        if not key:
-            key = self.new_id()
-            message = with_temporary_key(message, key)
-        if executor is None:
-            number, to = next(self._numbers), of_one_shot(call, key)
-            fields = (
-                number,
-                False,
-                name,
-                key,
-                message,
-                now,
-                0.0,
-                to,
-                False,
-                client,
-                depth,
-                call.priority,
-                kind,
+        call, header = calls[0], calls[0].header
+        if header.is_dag:
+            plan = self._plan(header.name)
+            if is_new and header.reply_to:  # the original Cloudburst ignores arguments for other functions
+                _check_functions(plan, call.arguments)
+            if not runs_on_ours(self._executors, plan) and self._hand_over_dag(plan, call, now):
+                return
+            if not plan.is_chain:
+                self._owner.expand(call, plan, now)
+                return
+            queue, run_us = self.waiting.lanes[plan.kinds[0]].ours, self._work_us(plan.names)
+        else:
+            kind, run_us = self._kind_of(header), self._executors.run_us.get(header.name, LONG_US)
+            if kind not in self._known_kinds:
+                raise BadMessageError(kinds.unknown(kind, self._known_kinds))
+            queue = self.waiting.lanes[kind].ours if header.is_step else self.waiting.lanes[kind].any
+            may_refuse = (
+                is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
             )
-            self.waiting.add(queue, tuple.__new__(WaitingCall, fields))
-            return key, []
-        executor.client = client
-        return self._send_call(name, id, key, message, executor, now, now)
+            if may_refuse and not self._executors.room[kind].available.items:
+                self._check_may_wait(header.name, kind, now)
+        if not header.depth and (reserve := self._reserves.get(queue.kind)) is not None:
+            reserve.note(call.turn, run_us, now)
+        self.waiting.add(queue, calls, first)
 
-    def queue_alike(self, call: cb.FunctionCall, messages: Mapping[str, bytes], now: float) -> None:
-        """Let calls wait that are `ALIKE` to an accepted one; `messages` has them by their ids. They are sent
-        together if there is room. Raises QueueFullError."""
-        name, reply_to, depth, priority = call.name, call.reply_to, call.depth, call.priority
-        kind = call.kind or self.function_kinds.get(name.removesuffix(SEVERAL), CPU)
-        to, rest = of_one_shot(call, "")[3:], (False, reply_to, depth, priority, kind)
-        calls = [
-            tuple.__new__(WaitingCall, (number, False, name, id, body, now, 0.0, (id, "", id, *to), *rest))
-            for (id, body), number in zip(messages.items(), self._numbers, strict=False)
-        ]
-        self.waiting.add(self.waiting.lanes[kind].one_shot, *calls)
-
-    def place_dag(
-        self, call: cb.DagCall, now: float, unix_s: float, call_id: str = "", client: CallerId = b""
-    ) -> Dispatched:
-        """Place every function of a DAG call, or let the call wait. Raises NoSuchDagError,
-        NoResourcesError, BadMessageError."""
-        call_id = call_id or call.id
-        try:
-            plan = self._plan(call.name)
-        except NoSuchDagError as error:
-            self._remember((now, call_id, call.output_key, call.name, (), (), (), str(error), now))
-            raise
-        call_id = call_id or self.new_id()
-        if not runs_on_reporting(self._table, plan):
-            dispatched = self._call_holders(plan, call, call_id, now, unix_s)
-            if dispatched is not None:
-                return dispatched
-        queue, client = self._queue_of(plan), call.client_id or call.reply_to or client
-        run_us = self._work_us(plan)
-        executor = None if call.depth else self._reserved_for(queue, client, run_us, now)
-        if executor is not None or (queue.deepest < 0 and self._table.room[queue.kind].available.items):
-            return self._send_dag(plan, call, call_id, now, unix_s, now, client, run_us, executor)
-        response_id, continued = call.output_key or call_id, call.HasField("continuation")
-        to = Destination.of_dag_call(call, response_id).plain()
-        number, body = next(self._numbers), call.SerializeToString()
-        self.waiting.add(
-            queue,
-            WaitingCall(
-                number, True, plan.name, call_id, body, now, unix_s, to, continued, client, call.depth,
-                call.priority,
-            ),
-        )  # fmt: skip
-        return response_id, []
-
-    def continue_dag(self, continuation: cb.Continuation, now: float, unix_s: float) -> Dispatched:
-        """Call the next DAG with the result of the last one as a further argument of its source functions."""
-        call = continuation.call
-        call.name = continuation.name
-        plan = self._plans.get(call.name)
-        result = parse(cb.Value, continuation.result)
-        if plan is not None:
-            for position, _ in plan.sources:
-                call.function_args[plan.names[position]].values.append(result)
-        return self.place_dag(call, now, unix_s, continuation.id)
-
-    # --- waiting calls ---
-
-    def next_waiting(self, now: float) -> tuple[WaitingCall, Dispatched | RaySchedError] | None:
-        """Take the next waiting call for which an executor has room, with what to send, or with an error
-        if it can no longer run. Return None if there is none."""
-        while True:
-            found = self._next_with_room()
-            if found is None:
-                return None
-            queue, call, executor = found
-            if self.waiting.take(queue, call) is None:
-                continue
-            plan = self._plans.get(call.name) if call.is_dag else None
-            if plan is None or (other := self._queue_of(plan)) is queue:
-                break
-            self.waiting.restore(other, call)
-        reserve, run_us = self._reserves[queue.kind], self._run_us(call)
-        if not call.depth and reserve.is_light(call.client, run_us):
-            reserve.note(call.client, run_us, now)
-            if reserve.executor is not None and reserve.has_room:
-                executor = reserve.executor
-        try:
-            if call.is_dag:
-                plan, message = self._plan(call.name), cb.DagCall.FromString(call.body)
-                return call, self._send_dag(
-                    plan, message, call.id, now, call.unix_s, call.at, call.client, run_us, executor
-                )
-            executor = executor or self._choice.for_waiting(call, self.waiting.count, now)
-            if executor is None:  # the policy refuses all of them
-                self.waiting.restore(queue, call)
-                return None
-            executor.client = call.client
-            return call, self._send_call(call.name, call.to[0], call.id, call.body, executor, now, call.at)
-        except RaySchedError as error:
-            self.note_failed(call, error, now)
-            return call, error
-
-    def follow(self, sent: WaitingCall, executor: Executor, now: float) -> Followers | None:
-        """Take the waiting calls that follow one from `next_waiting` to its executor, if there are any."""
-        table, name = self._table, sent.name
-        if sent.is_dag or not executor.reports or not self.waiting.count or table.limits_calls:
-            return None
-        most = self._choice.room_behind(sent, self.waiting.count, now)
-        calls = self.waiting.take_behind(self.waiting.lanes[sent.kind].one_shot, sent, most)
-        if not calls:
-            return None
-        sizes = table.room[executor.kind].sizes
-        self.decisions.extend([(now, call.to[0], call.id, name, executor, sizes, call.at) for call in calls])
-        self._arrivals.on_function(name, len(calls))
-        numbers = [(executor.sent + runs) & COUNT_MASK for runs in range(1, len(calls) + 1)]
-        table.add_run(executor, table.run_us.get(name, LONG_US), now, len(calls))
-        return Followers(
-            calls, numbers, self.messages.one_shots(name, [call.body for call in calls], numbers)
-        )
-
-    def _next_with_room(self) -> tuple[CallQueue, WaitingCall, Executor | None] | None:
-        """Return the call whose turn it is with its queue, and the executor if there is no choice."""
-        table, lanes = self._table, self.waiting.lanes
-        for kind, (one_shot, dags) in lanes.items():
-            has_room = table.room[kind].available.items
-            if has_room and dags.deepest >= 0:  # the deepest call first, then the oldest
-                ready = [(queue, queue.first(), None) for queue in (one_shot, dags) if queue.deepest >= 0]
-                return min(ready, key=lambda each: (-each[1].depth, each[1].at))
-            if one_shot.deepest >= 0 and (has_room or table.free[kind].available.items):
-                return one_shot, one_shot.first(), None
-        for executor in table.deep_room:
-            for queue in lanes[executor.kind]:
-                if queue.deepest >= max(1, executor.least_depth):
-                    return queue, queue.first(), executor
-            if not executor.least_depth:  # it is reserved
-                admitted = [(q, call, executor) for q in lanes[executor.kind] if (call := self._admitted(q))]
-                if admitted:
-                    return min(admitted, key=lambda each: each[1].at)
-        return None
-
-    def note_failed(self, call: WaitingCall, error: RaySchedError, now: float) -> None:
-        """Remember that a call will not be sent."""
-        id, _, key, *_ = call.to
-        self._remember((now, id, key, call.name, (), (), (), str(error), call.at))
-
-    def take_expired(self, now: float) -> Iterator[tuple[WaitingCall, RaySchedError]]:
+    def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
         for reserve in self._reserves.values():
             reserve.age(now)
@@ -329,171 +149,250 @@ class Dispatcher:
             waited_s = now - self._no_executor_since.setdefault(queue, now)
             # Executors of the built-in kinds may also be started by hand.
             is_hopeless = queue.kind not in kinds.BUILT_IN and not self._may_come(queue.kind, now)
-            if waited_s >= NO_EXECUTOR_S or is_hopeless:
-                while queue.deepest >= 0:
-                    call = self.waiting.take(queue)
-                    if call is not None:
-                        when = "can start" if is_hopeless else f"was known for {NO_EXECUTOR_S:g} s"
-                        reason = f"no {kinds.noun(queue.kind)} for {call.name!r} {when}: {to_add}"
-                        error = NoResourcesError(reason)
-                        self.note_failed(call, error, now)
-                        yield call, error
+            while (waited_s >= NO_EXECUTOR_S or is_hopeless) and queue.deepest >= 0:
+                [call] = self.waiting.take(queue, queue.first(), 1)
+                when = "can start" if is_hopeless else f"was known for {NO_EXECUTOR_S:g} s"
+                yield (
+                    call,
+                    NoResourcesError(
+                        f"no {kinds.noun(queue.kind)} for {call.header.name!r} {when}: {to_add}"
+                    ),
+                )
 
-    def restore(self, calls: Iterable[WaitingCall], now: float) -> None:
-        """Continue with the calls that an earlier process accepted and did not send."""
-        waiting = self.waiting
-        for call in calls:
-            plan = self._plans.get(call.name) if call.is_dag else None
-            lane = waiting.lanes[call.kind]
-            queue = lane.dags if call.is_dag else lane.one_shot
-            waiting.restore(
-                queue if plan is None else self._queue_of(plan), call._replace(at=min(call.at, now))
-            )
+    def _kind_of(self, header: Header) -> str:
+        return header.kind or self.function_kinds.get(header.name, kinds.CPU)
 
-    def _queue_of(self, plan: Plan) -> CallQueue:
-        """Return the queue in which calls of a DAG wait: that for its first function, unless executors of
-        another kind have to start before."""
-        kind = plan.kinds[0]
-        if len(plan.kinds) > 1:
-            reporting = self._table.reporting
-            kind = next((each for each in plan.kinds if not reporting[each] and not self.to_add[each]), kind)
-        return self.waiting.lanes[kind].dags
+    def _plan(self, name: str) -> Plan:
+        plan = self.plans.get(name)
+        if plan is None:
+            raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
+        return plan
 
     def _can_run(self, queue: CallQueue) -> bool:
         """Return whether a known executor could run calls of the queue, however busy it is."""
-        table = self._table
-        return bool(table.reporting[queue.kind]) or (
-            queue is self.waiting.lanes[queue.kind].one_shot and bool(table.for_one_shots(queue.kind))
+        executors, kind = self._executors, queue.kind
+        return bool(executors.reporting[kind]) or (
+            queue is self.waiting.lanes[kind].any and bool(executors.for_one_shots(kind))
         )
 
     def _may_come(self, kind: str, now: float) -> bool:
         """Return whether executors start by themselves, or have all ended a short time ago: they usually
         restart."""
-        return not self.to_add[kind] or now - self._table.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
+        return not self.to_add[kind] or now - self._executors.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
 
-    def _awaits_executors(self, plan: Plan, now: float) -> bool:
-        """Return whether a DAG has to wait until executors start, because no present one holds its
-        functions."""
-        is_held = all(map(self._table.functions.__contains__, plan.names))
-        return not is_held and self._may_come(plan.kinds[0], now)
-
-    def _check_may_wait(self, name: str, kind: str, id: str, now: float) -> None:
-        """Raise NoResourcesError if no known executor could run a one-shot call, or if the policy's limits
-        leave none."""
-        able = self._table.for_one_shots(kind)
+    def _check_may_wait(self, name: str, kind: str, now: float) -> None:
+        """Raise NoResourcesError if no known executor could run a function, or if the policy's limits leave
+        none."""
+        if self._executors.free[kind].available.items:
+            return
+        able = self._executors.for_one_shots(kind)
         overloaded = sum(e.overloaded and not e.suspected for e in able)
-        if not able and self._may_come(kind, now):
-            return
-        if not able:
-            refused = f"no {kinds.noun(kind)} is known that could run {name!r}: {self.to_add[kind]}"
-        elif overloaded and overloaded == len(able) and self._refuses_when_overloaded:
-            limits = "policy.max_recent_calls, policy.max_utilization"
-            refused = f"all {overloaded} executors for {name!r} are overloaded ({limits}): try again"
-        else:
-            return
-        self._remember((now, id, "", name, (name,), (), ((0, overloaded),), refused, now))
-        raise NoResourcesError(refused)
-
-    def _check_known(self, kind: str) -> None:
-        if not self._table.reporting[kind]:
+        if not able and not self._may_come(kind, now):
             raise NoResourcesError(
-                f"no {kinds.noun(kind)} is known: {self.to_add[kind] or 'wait until one has started'}"
+                f"no {kinds.noun(kind)} is known that could run {name!r}: {self.to_add[kind]}"
+            )
+        if overloaded and overloaded == len(able) and self._refuses_when_overloaded:
+            limits = "policy.max_recent_calls, policy.max_utilization"
+            raise NoResourcesError(
+                f"all {overloaded} executors for {name!r} are overloaded ({limits}): try again"
             )
 
-    # --- the executor for short calls ---
+    # --- out of the queue ---
 
-    def _reserved_for(self, queue: CallQueue, client: CallerId, run_us: int, now: float) -> Executor | None:
-        """Take in a new call. Return the reserved executor if it gets the call now."""
-        reserve = self._reserves.get(queue.kind)
-        if reserve is None:  # the DAG is from before a change of the settings
-            return None
-        reserve.note(client, run_us, now)
-        if reserve.executor is None or not reserve.has_room or not reserve.admits(client, run_us):
-            return None
-        return None if self._admitted(queue) else reserve.executor
+    def send_waiting(self, now: float) -> bool:
+        """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
+        executors, waiting = self._executors, self.waiting
+        executors.look_ahead(now, waiting.count)
+        for _ in range(MAX_RUNS_AT_ONCE):
+            if not waiting.count or (found := self._next_with_room()) is None:
+                return False
+            queue, call, executor = found
+            try:
+                if not self._send(queue, call, executor, now):
+                    return False
+            except RaySchedError as error:
+                waiting.remove(call)
+                self._owner.on_unsendable(call, error, now)
+        return True
 
-    def _admitted(self, queue: CallQueue) -> WaitingCall | None:
-        return queue.first_of(lambda call: self._reserves[queue.kind].admits(call.client, self._run_us(call)))
+    def _next_with_room(self) -> tuple[CallQueue, Call, Executor | None] | None:
+        """Return the call whose turn it is with its queue, and the executor if there is no choice."""
+        executors, lanes = self._executors, self.waiting.lanes
+        for kind, (for_any, ours) in lanes.items():
+            has_room = executors.room[kind].available.items
+            if has_room and ours.deepest >= 0:  # the deepest call first, then the oldest
+                ready = [(queue, queue.first(), None) for queue in (for_any, ours) if queue.deepest >= 0]
+                return min(ready, key=lambda each: (-each[1].header.depth, each[1].came_at))
+            if for_any.deepest >= 0 and (has_room or self._is_free(kind)):
+                return for_any, for_any.first(), None
+        for executor in executors.deep_room:
+            for queue in lanes[executor.kind]:
+                if queue.deepest >= max(1, executor.least_depth):
+                    return queue, queue.first(), executor
+            if not executor.least_depth:  # it is reserved
+                admitted = [(q, call, executor) for q in lanes[executor.kind] if (call := self._admitted(q))]
+                if admitted:
+                    return min(admitted, key=lambda each: each[1].came_at)
+        return None
 
-    def _run_us(self, call: WaitingCall) -> int:
-        if not call.is_dag:
-            return self._table.run_us.get(call.name, LONG_US)
-        return self._work_us(self._plans[call.name]) if call.name in self._plans else 0
+    def _is_free(self, kind: str) -> bool:
+        """Return whether an original executor may get a call."""
+        free = self._executors.free[kind]
+        return bool(free.available.items or (not self._refuses_when_overloaded and len(free)))
 
-    def _work_us(self, plan: Plan) -> int:
-        return sum([self._table.run_us.get(name, LONG_US) for name in plan.names])
+    def _admitted(self, queue: CallQueue) -> Call | None:
+        """Return a call that the executor for short calls may run."""
+        admits = self._reserves[queue.kind].admits
+        return queue.first_of(lambda call: admits(call.turn, self._work_us(self._functions_of(call.header))))
 
-    # --- sending ---
+    def _functions_of(self, header: Header) -> tuple[str, ...]:
+        if not header.is_dag:
+            return (header.name,)
+        return self.plans[header.name].names if header.name in self.plans else ()
 
-    def _send_call(
-        self, name: str, id: str, key: str, message: bytes, executor: Executor, now: float, came_at: float
-    ) -> Dispatched:
-        table = self._table
+    def _work_us(self, functions: Sequence[str]) -> int:
+        return sum([self._executors.run_us.get(name, LONG_US) for name in functions])
+
+    def _send(self, queue: CallQueue, call: Call, executor: Executor | None, now: float) -> bool:
+        """Send a call, and those behind it that fit. Returns False if the policy refuses all executors."""
+        header, executors, kind = call.header, self._executors, queue.kind
+        functions: tuple[str, ...] = (header.name,)
+        if header.is_dag:
+            plan = self._plan(header.name)
+            if not plan.is_chain or plan.kinds[0] != kind:  # another DAG has taken its place
+                self.waiting.remove(call)
+                self.place([call], now)
+                return True
+            functions = plan.chain
+        run_us, request = self._work_us(functions), self._request_of(call, functions[0], kind)
+        executor = executor or self._reserved_for(call, kind, run_us, now)
+        executor = executor or self._choice.for_call(
+            header, request, kind, queue is self.waiting.lanes[kind].any
+        )
+        if executor is None:
+            return False
         if not executor.reports:
-            check_arguments(executor, name, cb.FunctionCall.FromString(message).arguments)
-        self._remember((now, id or key, key, name, executor, table.room[executor.kind].sizes, came_at))
-        if table.limits_calls:
-            table.note_calls((executor,))
-        self._arrivals.on_function(name)
-        if not executor.reports:
-            table.book(executor)
-            return key, for_original(message, key, executor)
-        self._choice.set_last(name, executor)
-        number = table.add_run(executor, table.run_us.get(name, LONG_US), now)
-        return key, self.messages.one_shot(name, message, executor, number)
+            self._hand_over_call(queue, call, executor, now)
+            return True
+        most = 1 if request.references else self._choice.share_of(executor, run_us, self.waiting.count)
+        calls = self.waiting.take(queue, call, most)
+        self._send_runs(calls, functions, executor, now)
+        executors.add_runs(executor, run_us, len(calls), now)
+        executor.client = call.turn
+        self._choice.set_last(header.name, executor)
+        return True
 
-    def _plan(self, name: str) -> Plan:
-        plan = self._plans.get(name)
-        if plan is None:
-            raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
-        return plan
+    def _reserved_for(self, call: Call, kind: str, run_us: int, now: float) -> Executor | None:
+        reserve = self._reserves.get(kind)
+        if reserve is None or reserve.executor is None or call.header.depth:
+            return None
+        if not reserve.is_light(call.turn, run_us):
+            return None
+        reserve.note(call.turn, run_us, now)
+        return reserve.executor if reserve.has_room else None
 
-    def _send_dag(
-        self, plan: Plan, call: cb.DagCall, call_id: str, now: float, unix_s: float, came_at: float,
-        client: CallerId, run_us: int, executor: Executor | None,
-    ) -> Dispatched:  # fmt: skip
-        """Place a DAG call on executors that report their load. One of them has room: `executor`, if
-        given."""
-        fields, requests = common_fields(plan, call, call_id, unix_s)
-        sizes = [self._table.room[plan.kinds[0]].sizes]
-        if plan.is_chain:
-            executor = executor or self._choice.for_chain(plan, requests, now)
-            self._choice.set_last(plan.name, executor)
-            number = self._table.add_run(executor, run_us, now)
-            picked, sends = [executor] * len(plan.names), self.messages.chain(plan, fields, executor, number)
+    def _request_of(self, call: Call, function: str, kind: str) -> Request:
+        """Return what the policy gets. On a single machine all executors are as near to the data."""
+        room, header = self._executors.room[kind], call.header
+        if len((room if room.available.items else self._executors.free[kind]).by_ip) <= 1:
+            return _without_references(function)
+        arguments = self._owner.dag_run_of(call).arguments_of(call) if header.is_step else call.arguments
+        if not may_refer(arguments):
+            return _without_references(function)
+        given = header.parse_arguments(arguments)
+        return Request(function, [key for each in given for key in references_of(each.values)])
+
+    def _send_runs(
+        self, calls: list[Call], functions: tuple[str, ...], executor: Executor, now: float
+    ) -> None:
+        header, session = calls[0].header, self._sessions.by_address[executor.address]
+        if header.is_step:
+            runs = [*map(self._owner.dag_run_of, calls)]
+            ids, arguments = [run.call.id for run in runs], [*map(DagRun.arguments_of, runs, calls)]
         else:
-            for kind in plan.kinds:
-                self._check_known(kind)  # before any run is counted
-            picked, numbers = self._choice.for_branches(plan, requests, executor, now)
-            sends = self.messages.branches(plan, fields, picked, numbers)
-        for each in picked:
-            each.client = client
-        return self._dag_sent(plan, call, call_id, sends, picked, sizes, now, came_at)
+            ids, arguments = [call.id for call in calls], [call.arguments for call in calls]
+        constant = _run_fields(header, functions, tuple([self.codes.get(name, 0) for name in functions]))
+        numbers = self._sessions.send(session, calls, constant, pb.Run(ids=ids, arguments=arguments))
+        detail = (executor.address,), session.id, self._executors.room[executor.kind].sizes
+        self._table.transition(calls, SEND, now, detail, numbers)
+        self._count(header, functions, [executor] * len(functions), len(calls), now)
 
-    def _call_holders(
-        self, plan: Plan, call: cb.DagCall, call_id: str, now: float, unix_s: float
-    ) -> Dispatched | None:
-        """Place a DAG call on original executors. Return None if it has to wait until others start."""
-        fields, requests = common_fields(plan, call, call_id, unix_s)
-        picked = pick_holders(self._table, self._policy, self._rng, plan, requests)
-        names, holders = plan.names[: len(picked) + 1], self._table.functions
-        sizes = [holders[name].sizes if name in holders else (0, 0) for name in names]
-        if len(picked) == len(plan.names):
-            check_dag_arguments(plan, call, picked)
-            sends = self.messages.branches(plan, fields, picked)
-            return self._dag_sent(plan, call, call_id, sends, picked, sizes, now, now)
-        if self._awaits_executors(plan, now):
-            return None
-        refused = f"no executor can take {names[-1]!r} of DAG {plan.name!r} now: try again"
-        self._remember((now, call_id, call.output_key, plan.name, plan.names, picked, sizes, refused, now))
-        raise NoResourcesError(refused)
+    def _count(
+        self, header: Header, functions: tuple[str, ...], picked: Sequence[Executor], calls: int, now: float
+    ) -> None:
+        self.sent += calls
+        if self._executors.limits_calls:
+            self._executors.note_calls(picked)
+        for _ in range(calls if header.is_dag else 0):
+            self.arrivals.on_dag(header.name, functions, now)
+        if not header.is_dag and not header.is_step:
+            self.arrivals.on_function(header.name, calls)
 
-    def _dag_sent(
-        self, plan: Plan, call: cb.DagCall, call_id: str, sends: Sends, picked: Sequence[Executor],
-        sizes: Sequence[tuple[int, int]], now: float, came_at: float,
-    ) -> Dispatched:  # fmt: skip
-        output_key = call.output_key
-        self._remember((now, call_id, output_key, plan.name, plan.names, picked, sizes, "", came_at))
-        self._table.note_calls(picked)
-        self._arrivals.on_dag(plan.name, plan.names, now)
-        return output_key or call_id, sends
+    # --- to original executors ---
+
+    def _hand_over_call(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> None:
+        header = call.header
+        if header.reply_to:  # original clients send nothing that original executors cannot read
+            check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
+        self.waiting.take(queue, call, 1)
+        message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
+        self._effects.to_originals.append((executor, original_messages.CALL, message))
+        self._hand_over(call, (header.name,), [executor], self._executors.free[queue.kind].sizes, now)
+        self._executors.book(executor)
+
+    def _hand_over_dag(self, plan: Plan, call: Call, now: float) -> bool:
+        """Send a DAG call to the executors that hold its functions. Returns False if it has to wait until
+        executors start. Raises RaySchedError."""
+        executors, header, given = self._executors, call.header, _given(call.arguments)
+        requests = {}
+        if may_refer(call.arguments):
+            requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
+        picked = pick_holders(executors, self._policy, self._rng, plan, requests)
+        if len(picked) < len(plan.names):
+            if not all(map(executors.functions.__contains__, plan.names)) and self._may_come(
+                plan.kinds[0], now
+            ):
+                return False
+            name = plan.names[len(picked)]
+            raise NoResourcesError(f"no executor can take {name!r} of DAG {plan.name!r} now: try again")
+        if header.reply_to:
+            check_dag_arguments(plan, given, header.fields.continuation, picked)
+        unix_s = call.came_at + self._sessions.unix_offset_s
+        self._effects.to_originals += original_messages.schedules(
+            plan, header, call.id, given, picked, unix_s
+        )
+        self._hand_over(call, plan.names, picked, executors.functions[plan.names[0]].sizes, now)
+        return True
+
+    def _hand_over(
+        self,
+        call: Call,
+        functions: tuple[str, ...],
+        picked: list[Executor],
+        sizes: tuple[int, int],
+        now: float,
+    ) -> None:
+        self._table.transition([call], HAND_OVER, now, (tuple([each.address for each in picked]), 0, sizes))
+        self._count(call.header, functions, picked, 1, now)
+        self._owner.on_handed_over(call, now)
+
+
+_without_references: Final = lru_cache(maxsize=1024)(Request)
+
+
+@lru_cache(maxsize=256)
+def _run_fields(header: Header, functions: tuple[str, ...], codes: tuple[int, ...]) -> bytes:
+    return pb.Run(header=header.raw, functions=functions, codes=codes).SerializeToString()
+
+
+def _given(arguments: bytes) -> Mapping[str, cb.Arguments]:
+    return parse(cb.DagCall, arguments).function_args
+
+
+def _check_functions(plan: Plan, arguments: bytes) -> None:
+    for name in _given(arguments):
+        if name not in plan.names:
+            hint = f"give arguments for {', '.join(plan.names)}"
+            if arguments_of(plan.name) in plan.names:
+                hint = "it was written as a Python function, so give its arguments as a list"
+            raise BadMessageError(f"DAG {plan.name!r} has no function {name!r}: {hint}")

@@ -28,10 +28,6 @@ TCP_TIMEOUT_S: Final = 600.0
 """TCP closes a connection if the other side is silent for longer than this, as a computer is that sleeps. So
 this does not mean that the program has died."""
 MAX_NAMES: Final = 1000
-CANCELS_S: Final = 1.0
-"""Calls of a cancelled program are also cancelled if they begin up to this time later, because some are on
-their way."""
-MAX_CANCELLED: Final = 10_000
 
 
 def program_of(call_id: str) -> str:
@@ -50,11 +46,6 @@ def detached(id: str) -> str:
     They count as those of another program, which never reports.
     """
     return id[: ID_LENGTH - 1] + DETACHED + id[ID_LENGTH:]
-
-
-def first_id(call_id: str) -> str:
-    """Return the id that a call had before it was sent again."""
-    return call_id.partition(".")[0]
 
 
 class Program(NamedTuple):
@@ -167,27 +158,3 @@ class Programs:
         known.program = known.program._replace(closed_at=closed_at)
         self._file.add(known.number, known.program)
         self._file.remove(before)
-
-
-class CancelledCalls:
-    """The calls that an executor must not run. Any thread may use it."""
-
-    def __init__(self) -> None:
-        self._at: OrderedDict[str, float] = OrderedDict()
-        """When each call or program was cancelled; the oldest first."""
-
-    def __bool__(self) -> bool:
-        return bool(self._at)
-
-    def add(self, id: str, now: float) -> None:
-        """Cancel a call, also if it arrives later, or the present calls of a program."""
-        self._at[first_id(id)] = now
-        if len(self._at) > MAX_CANCELLED:
-            self._at.popitem(last=False)
-
-    def has(self, call_id: str, began: float) -> bool:
-        """`began` is when the call's function began, or now if it is next."""
-        if first_id(call_id) in self._at:
-            return True
-        cancelled_at = self._at.get(program_of(call_id) or call_id)
-        return cancelled_at is not None and began < cancelled_at + CANCELS_S

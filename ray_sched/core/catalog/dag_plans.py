@@ -7,7 +7,7 @@ once and appends it to each of them, because concatenated protobufs merge into o
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple, TypeVar
@@ -69,12 +69,19 @@ class Plan(NamedTuple):
     """...and its name and request, for loops that run for each call."""
     sources: tuple[tuple[int, bytes], ...]
     """The functions that begin the DAG: the position of each, and the constant part of its `DagTrigger`."""
-    steps: tuple[tuple[int, ...], ...]
-    """The positions of functions that can run side by side."""
     is_chain: bool
     """Whether one executor can run the whole DAG without any loss of parallelism."""
     kinds: tuple[str, ...]
     """The kinds of executors that it needs. That of its first function comes first."""
+    chain: tuple[str, ...]
+    """The functions in an order in which they can run."""
+    preceding: tuple[tuple[int, ...], ...]
+    """For each function, the positions of those whose results it gets..."""
+    following: tuple[tuple[int, ...], ...]
+    """...and of those that get its result."""
+    sinks: tuple[int, ...]
+    dag: cb.Dag
+    raw: bytes
 
 
 def plan_of(dag: cb.Dag) -> Plan:
@@ -92,7 +99,19 @@ def plan_of(dag: cb.Dag) -> Plan:
         )
         for function in dag.functions
     )
+    positions = {name: position for position, name in enumerate(upstream)}
+    preceding = tuple(tuple(positions[source] for source in sources) for sources in upstream.values())
+    following: list[list[int]] = [[] for _ in preceding]
+    for position, sources in enumerate(preceding):
+        for source in sources:
+            following[source].append(position)
     return Plan(
+        chain=tuple(TopologicalSorter(upstream).static_order()),
+        preceding=preceding,
+        following=tuple(map(tuple, following)),
+        sinks=tuple(position for position, sinks in enumerate(following) if not sinks),
+        dag=dag,
+        raw=dag.SerializeToString(),
         name=dag.name,
         functions=functions,
         names=tuple(upstream),
@@ -103,7 +122,6 @@ def plan_of(dag: cb.Dag) -> Plan:
             for position, (name, sources) in enumerate(upstream.items())
             if not sources
         ),
-        steps=_steps(upstream),
         kinds=tuple(
             dict.fromkeys(
                 [*(f.kind for f in functions if not upstream[f.name]), *(f.kind for f in functions)]
@@ -174,17 +192,6 @@ def _upstream(dag: cb.Dag) -> dict[str, list[str]]:
     for link in dag.connections:
         upstream[link.sink].append(link.source)
     return upstream
-
-
-def _steps(upstream: Mapping[str, list[str]]) -> tuple[tuple[int, ...], ...]:
-    """Group the positions of functions by the length of the longest way to them."""
-    steps: dict[str, int] = {}
-    for name in TopologicalSorter(upstream).static_order():
-        steps[name] = max((steps[source] + 1 for source in upstream[name]), default=0)
-    grouped: dict[int, list[int]] = {}
-    for position, name in enumerate(upstream):
-        grouped.setdefault(steps[name], []).append(position)
-    return tuple(map(tuple, grouped.values()))
 
 
 def _check_length(what: str, name: str, limits: Limits) -> None:

@@ -42,14 +42,9 @@ def kinds_in(stored: bytes | None) -> dict[str, str]:
     return {name: kind for kind, _, name in (entry.partition(" ") for entry in entries)}
 
 
-SEVERAL: Final = f"{GENERATED_MARK}several"
-"""After a function's name in a call: the first argument has the arguments of several calls of
-`Client.map`."""
-
-
 def is_private(function: str) -> bool:
     """Return whether a function has no public name, so that its callers have its modules."""
-    return GENERATED_MARK in function.removesuffix(SEVERAL)
+    return GENERATED_MARK in function
 
 
 def arguments_of(dag: str) -> str:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.wire import internal_pb2 as internal
 
-INGRESSES: Final = 16
-"""Ingress processes whose latest call is remembered."""
 REPORT_S: Final = 0.0005
 """A report is due after this much run time: half of what a scheduler sends ahead."""
-DELAY_S: Final = 0.02
-"""A report is due this long after a run, however short the run was."""
 REPEATS_S: Final = (0.1, 1.0)
 """An idle executor repeats its report after these times, in case one was lost."""
 CHANGE: Final = 1.5
 """A run time is reported again when it has changed by this factor."""
+OVERHEAD_US: Final = 1.0
+"""Is added to each run time, so that none is 0."""
 FUNCTIONS: Final = 10_000
 
 
@@ -50,19 +47,13 @@ class Utilization:
 
 
 class ExecutorLoad:
-    """Only `arrived` may be called by another thread at the same time."""
-
     def __init__(self) -> None:
-        self._received: dict[int, int] = {}
-        """The number of the latest call from each Ingress process."""
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls."""
         self.async_depth = 0
         """Less deep calls have no room because of async calls."""
-        self.ended: deque[tuple[str, int, int]] = deque()
-        """What was not reported yet: functions, and how many of their calls are done and have failed."""
-        self.died: list[str] = []
-        """As `ThreadStatus.died`."""
+        self.is_late = False
+        """Whether a function takes much longer than usual."""
         self._usual_us: dict[str, float] = {}
         self._ran_once: set[str] = set()
         self._reported_us: dict[str, float] = {}
@@ -80,36 +71,25 @@ class ExecutorLoad:
     def usual_s(self, function: str) -> float:
         return self._usual_us.get(function, LONG_US) / 1e6
 
-    def arrived(self, number: int) -> None:
-        """Take in the `number` of a call or a schedule; 0 if its scheduler does not number them."""
-        if number:
-            self._received[number >> 32] = number
-            if len(self._received) > INGRESSES:
-                self._received.pop(next(iter(self._received)), None)
-
-    def ran(self, function: str, seconds: float, now: float, each_s: Sequence[float] = ()) -> None:
-        """If there were several runs, `each_s` has their times. The median counts: the process may have been
-        interrupted."""
+    def ran(self, function: str, seconds: float, now: float) -> None:
         self._has_run = True
         self._unreported_s += seconds
-        run_us = 1e6 * (sorted(each_s)[len(each_s) // 2] if each_s else seconds)
-        if not 1.0 <= run_us <= LONG_US:
-            run_us = max(1.0, min(run_us, LONG_US))
+        run_us = 1e6 * seconds + OVERHEAD_US
+        if run_us > LONG_US:
+            run_us = LONG_US
         usual = self._usual_us.get(function, run_us)
         if function in self._ran_once:  # the first run may have loaded modules
             self._ran_once.discard(function)
             usual = min(usual, run_us)
         elif function not in self._usual_us:
             self._ran_once.add(function)
-        usual = self._usual_us[function] = usual * (run_us / usual) ** (1 - 0.8 ** (len(each_s) or 1))
+        usual = self._usual_us[function] = usual * (run_us / usual) ** 0.2
         reported = self._reported_us.get(function)
         if reported is None or not reported / CHANGE <= usual <= reported * CHANGE:
             self._unreported_us[function] = round(usual)
             self.due_at = now
         elif self._unreported_s >= REPORT_S:
             self.due_at = now
-        elif self.due_at is None or self.due_at > now + DELAY_S:
-            self.due_at = now + DELAY_S
         if len(self._usual_us) > FUNCTIONS:
             self._usual_us.clear()
             self._ran_once.clear()
@@ -120,19 +100,9 @@ class ExecutorLoad:
 
     def fill(self, status: internal.ThreadStatus, runs: Callable[[], int], now: float) -> None:
         """Put the load into a status. `runs` returns how many functions run or are ready to run."""
-        # Received calls first: a call that arrives now is then counted twice for a moment, and not as
-        # finished.
-        status.received.extend(self._received.copy().values())
         status.open = runs()
         status.least_depth = self.least_depth
-        while self.ended:
-            function, done, failed = self.ended.popleft()
-            while self.ended and self.ended[0][0] == function:
-                _, more_done, more_failed = self.ended.popleft()
-                done, failed = done + more_done, failed + more_failed
-            status.ended.add(function=function, done=done, failed=failed)
-        while self.died:
-            status.died.append(self.died.pop())
+        status.is_late = self.is_late
         run_times, self._unreported_us = self._unreported_us, {}
         for function, run_us in run_times.items():
             status.run_times.add(function=function, microseconds=run_us, is_first=function in self._ran_once)

@@ -13,9 +13,6 @@ ALL: Final = -(2**62)
 
 CANCELLED: Final = "was cancelled"
 """How the error of a cancelled call begins."""
-NOT_STARTED: Final = "did not start on this executor"
-RETURNED: Final = "is sent again"
-"""The error of a call that did not run: its caller sends it again, with another id."""
 
 
 class FinishedRun(NamedTuple):

@@ -1,8 +1,8 @@
 """Decides what an executor runs next.
 
-A function of a DAG runs when its schedule and its triggers have arrived, in any order. This module joins
-them, queues what is ready, and decides on pins. It runs nothing itself: `handle` takes an event and returns
-effects, `next_work` returns the next piece of work.
+In the original protocol, a function of a DAG runs when its schedule and its triggers have arrived, in any
+order. This module joins them, queues what is ready, and decides on pins. It runs nothing itself: `handle`
+takes an event and returns effects, `next_work` returns the next piece of work.
 
 Rules:
 1. Nothing waits forever. Schedules without triggers and triggers without a schedule expire, and at most
@@ -19,19 +19,14 @@ A continuation may call the same function again under the same id. So finished c
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.core.catalog.dag_plans import BEGIN
 from ray_sched.core.executing.events import (
     AnswerPin,
-    CallArrived,
-    CallRequest,
     CountDropped,
-    DagRequest,
     DepartArrived,
     DropDuplicate,
     Effect,
@@ -45,13 +40,14 @@ from ray_sched.core.executing.events import (
     PinArrived,
     ReportPins,
     Run,
-    RunRequest,
     ScheduleArrived,
     Tick,
     TriggerArrived,
     UnpinArrived,
     Work,
 )
+from ray_sched.core.executing.requests import DagRequest, RunRequest
+from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
@@ -129,25 +125,23 @@ class ExecutorQueue:
 
     def queued_from(self, depth: int) -> int:
         """Return how many of them have at least this depth. Any thread may call this."""
-        return sum(request.depth >= depth for request in list(self._ready)) if depth else len(self._ready)
+        return (
+            sum(request.header.depth >= depth for request in list(self._ready)) if depth else len(self._ready)
+        )
 
-    def take_not_started(self, *, is_ending: bool = False) -> list[RunRequest]:
-        """Take the requests off the queue that their callers can send again.
-
-        No function of these calls has run yet. With `is_ending`, the executor ends: then that includes calls
-        whose other functions wait on other executors, and calls whose results are stored.
-        """
+    def take_not_started(self) -> list[RunRequest]:
+        """Take the requests off the queue that their Ingress can send elsewhere."""
         taken: list[RunRequest] = []
         kept: deque[RunRequest] = deque()
         for request in self._ready:
-            to = request.answer_to
-            if isinstance(request, CallRequest) or request.schedule.whole:
-                is_taken = is_ending or not (to.is_stored or self._is_batching(request))
-            else:
-                is_taken = is_ending and BEGIN in request.schedule.triggers
-            (taken if is_taken and to.reply_to else kept).append(request)
+            may_go = request.owner is not None and not request.given and not self._is_batching(request)
+            (taken if may_go else kept).append(request)
         self._ready = kept
         return taken
+
+    def add(self, request: RunRequest) -> None:
+        """As `handle` does for a request."""
+        self._ready.append(request)
 
     @property
     def waiting(self) -> int:
@@ -160,10 +154,10 @@ class ExecutorQueue:
         match event:
             case TriggerArrived(trigger):
                 return self._on_trigger(trigger, now)
-            case ScheduleArrived(schedule, entry, to):
-                return self._on_schedule(schedule, entry, to or Destination.of_error(schedule), now)
-            case CallArrived(call, entry, to):
-                self._ready.append(CallRequest(call, entry, to or Destination.of_call(call)))
+            case ScheduleArrived(schedule, entry):
+                return self._on_schedule(schedule, entry, now)
+            case RunRequest():
+                self._ready.append(event)
                 return []
             case Finished(run, ended):
                 return self._on_finished(run, ended, now)
@@ -189,77 +183,37 @@ class ExecutorQueue:
             case Tick():
                 return list(self._expire(now))
 
-    def open_calls(self, begun: Mapping[int, Destination], arrived: Collection[Key] = ()) -> OpenCalls:
-        """Return which calls are active, and which wait for triggers. Any thread may call this.
-
-        `begun` has the calls that are not done, by their numbers in the journal. `arrived` names the
-        functions whose triggers have arrived, but were not given to `handle` yet.
-        """
-        waits = {
-            waiting.request.entry: waiting
-            for waiting in list(self._waiting.values())
-            if not waiting.running and (waiting.request.id, waiting.request.function) not in arrived
-        }
-        return OpenCalls(
-            [to.key for entry, to in begun.items() if entry not in waits],
-            [
-                (to.key, (waits[entry].request.function, len(waits[entry].triggers)))
-                for entry, to in begun.items()
-                if entry in waits
-            ],
-        )
-
-    @property
-    def first(self) -> RunRequest | None:
-        """The request that is next, unless other work comes before, or it may be one of a batch."""
-        if not self._ready or self._pins:
-            return None
-        request = self._ready[0]
-        return request if type(request) is CallRequest or not self._is_batching(request) else None
-
-    def take_first(self) -> None:
-        """Take it off the queue. A one-shot call or a whole chain that ends needs no `Finished`."""
-        self._ready.popleft()
-
-    def put_back(self, request: RunRequest) -> None:
-        self._ready.appendleft(request)
-
-    def add_call(self, request: CallRequest) -> None:
-        """As `handle` does for `CallArrived`."""
-        self._ready.append(request)
-
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""
         if self._pins:
             return LoadFunction(self._pins.popleft())
         if least_depth:
-            deep = next((request for request in self._ready if request.depth >= least_depth), None)
+            deep = next((request for request in self._ready if request.header.depth >= least_depth), None)
             if deep is None:
                 return None
             self._ready.remove(deep)
-            return Run(deep.function, (deep,), self._is_batching(deep))
+            return Run((deep,), self._is_batching(deep))
         if self._ready:
             first = self._ready.popleft()
-            if isinstance(first, DagRequest) and self._is_batching(first):
-                return Run(first.function, (first, *self._more_for(first)), True)
-            return Run(first.function, (first,), False)
+            if first.header.is_step and self._is_batching(first):
+                return Run((first, *self._more_for(first)), True)
+            return Run((first,), False)
         if self._departing and not self.waiting and self._now >= self._leaves_at:
             return Leave()
         return None
 
     def _is_batching(self, request: RunRequest) -> bool:
-        if isinstance(request, CallRequest):
-            return False
-        return request.reference.batching or self._pinned.get(request.function, False)
+        header = request.header
+        return header.is_step and (header.batching or self._pinned.get(request.function, False))
 
-    def _more_for(self, first: DagRequest) -> list[DagRequest]:
+    def _more_for(self, first: RunRequest) -> list[RunRequest]:
         batch_key = _batch_key(first)
-        batch: list[DagRequest] = []
+        batch: list[RunRequest] = []
         others: list[RunRequest] = []
         while self._ready and len(batch) + 1 < self._batch_size:
             request = self._ready.popleft()
-            if isinstance(request, DagRequest) and _batch_key(request) == batch_key:
+            if request.header.is_step and _batch_key(request) == batch_key:
                 batch.append(request)
             else:
                 others.append(request)
@@ -281,17 +235,11 @@ class ExecutorQueue:
             return []
         return self._drop_orphans(next(iter(self._orphans)))
 
-    def _on_schedule(
-        self, schedule: cb.DagSchedule, entry: int, answer_to: Destination, now: float
-    ) -> list[Effect]:
-        request = DagRequest.of(schedule, entry, answer_to)
-        if schedule.whole:
-            self._ready.append(request)
-            return []
+    def _on_schedule(self, schedule: cb.DagSchedule, entry: int, now: float) -> list[Effect]:
         key = (schedule.id, schedule.target_function)
         if key in self._waiting:
             return [DropDuplicate(entry), CountDropped("schedule")]
-        waiting = self._waiting[key] = _Waiting(request, now, tuple(schedule.triggers))
+        waiting = self._waiting[key] = _Waiting(DagRequest(schedule, entry), now, tuple(schedule.triggers))
         effects: list[Effect] = []
         _, orphans = self._orphans.pop(key, (now, []))
         self._orphan_count -= len(orphans)
@@ -305,7 +253,7 @@ class ExecutorQueue:
         return effects
 
     def _join(self, key: Key, waiting: _Waiting, trigger: cb.DagTrigger) -> list[Effect]:
-        if waiting.request.reference.type == cb.MULTIEXEC:
+        if waiting.request.is_multiexec:
             if len(waiting.triggers) >= self._limit:
                 return [CountDropped("trigger")]
             waiting.triggers.append(trigger)
@@ -326,11 +274,12 @@ class ExecutorQueue:
         """Start the next run of a MULTIEXEC function. A valid result makes the other runs unnecessary."""
         if waiting.triggers and not waiting.running:
             waiting.running = True
-            self._ready.append(replace(waiting.request, triggers=(waiting.triggers.popleft(),)))
+            request = waiting.request
+            self._ready.append(DagRequest(request.schedule, request.entry, (waiting.triggers.popleft(),)))
 
-    def _on_finished(self, run: Run, ended: tuple[bool, ...], now: float) -> list[Effect]:
+    def _on_finished(self, run: Run, ended: Sequence[bool], now: float) -> list[Effect]:
         for request, at_end in zip(run.requests, ended, strict=True):
-            if isinstance(request, CallRequest) or request.reference.type != cb.MULTIEXEC:
+            if not (isinstance(request, DagRequest) and request.is_multiexec):
                 self._without_keys += not at_end
                 continue
             key = (request.schedule.id, request.function)
@@ -403,9 +352,13 @@ class ExecutorQueue:
         return []
 
 
-def _batch_key(request: DagRequest) -> tuple[str, int, int]:
+def _batch_key(request: RunRequest) -> tuple[str, bool, int]:
     """Requests with the same key may be in one batch: the function gets a list for each argument."""
-    return request.function, request.schedule.consistency, len(request.arguments)
+    try:
+        count = len(request.arguments().values)
+    except BadMessageError:  # it fails when it runs
+        count = -1
+    return request.function, request.header.is_causal, count
 
 
 def _failed(waiting: _Waiting, why: str) -> Fail:
@@ -413,7 +366,7 @@ def _failed(waiting: _Waiting, why: str) -> Fail:
     got = {trigger.source for trigger in waiting.triggers}
     missing = ", ".join(repr(source) for source in schedule.triggers if source not in got)
     gap = f"got no trigger from {missing}"
-    if waiting.request.reference.type == cb.MULTIEXEC:
+    if waiting.request.is_multiexec:
         gap = "gave no result that counts"
     reason = f"function {schedule.target_function!r} {gap} {why}"
     return Fail(schedule, waiting.request.entry, reason, list(schedule.triggers) == [BEGIN])

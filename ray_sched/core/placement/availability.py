@@ -1,7 +1,9 @@
 """Which executors may get a call.
 
 - Executors of ray_sched report their load. They have room while their unfinished runs take less than
-  `ROOM_US` together: an idle executor always does, a busy one only if its runs are known to be short.
+  `ROOM_US` and a round trip to them: an idle executor always does, a busy one if its runs are known to be
+  short. While more calls wait than there are executors, one also has room when a longer run should end within
+  that time.
 - Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
   function (without a management node always). After the call they are free again with their next status.
 - An overloaded executor is left out while others are available. It reported more than
@@ -11,6 +13,9 @@
 
 from __future__ import annotations
 
+import heapq
+import itertools
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Final
@@ -18,6 +23,8 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool, IndexedSet
+from ray_sched.core.stats.arrivals import MAX_NAME
+from ray_sched.wire import internal_pb2 as internal
 
 PERIODS: Final = 10
 """Parts of `policy.window_s` in which calls are counted."""
@@ -32,24 +39,25 @@ RESERVED_ROOM_US: Final = 5000
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed one of a function that never ran."""
 
-LOST_S: Final = 1.0
-"""Runs that were sent to an idle executor longer ago than this were lost on the way."""
+MAX_ROUND_TRIP_US: Final = 100_000
 
 RUN_TIMES_KEPT: Final = 100_000
 """Functions whose run time is remembered. Their names come from callers."""
-
-COUNT_MASK: Final = 0xFFFFFFFF
-"""Runs are counted modulo 2**32."""
 
 
 class Availability:
     """The pools of executors that may get a call. `ExecutorTable` adds which executors exist."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, places_calls: bool) -> None:
+        """Without `places_calls`, the table is for pins: then our executors are `free` as original ones
+        are."""
+        self._places_calls = places_calls
         self._policy = config.policy
         self.limits_calls = bool(config.policy.max_recent_calls)
         self._is_standalone = config.standalone
         self.executors: dict[Address, Executor] = {}
+        self.ours: set[Address] = set()
+        """The executors that take runs."""
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
@@ -69,65 +77,77 @@ class Availability:
         """Until when executors are left out because of their utilization."""
         self.reported_at: dict[str, float] = {}
         """When an executor of each kind reported its load last."""
+        self.ahead: list[tuple[float, int, Executor]] = []
+        """A heap of `Executor.ahead_at`."""
+        self._order = itertools.count()
 
     # --- executors that report their load ---
 
-    def add_run(self, executor: Executor, run_us: int, now: float, runs: int = 1) -> int:
-        """Count runs that are sent to an executor. Return the number of runs that it was sent so far."""
-        executor.sent = sent = (executor.sent + runs) & COUNT_MASK
-        executor.sent_at = now
+    def add_runs(self, executor: Executor, run_us: int, runs: int, now: float) -> None:
+        """Count runs that are sent to an executor."""
+        executor.was_idle, executor.sent_at = not executor.runs, now
         executor.runs.extend((run_us,) * runs)
-        executor.left_us = left_us = executor.left_us + run_us * runs
-        if left_us >= ROOM_US:
-            self._update_room(executor)
-        return sent
+        executor.left_us += run_us * runs
+        self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
-    def on_load(self, address: Address, received: int, open: int, least_depth: int, now: float) -> None:
-        """Take in a load report: how many runs from here the executor has received, and how many runs from
-        anywhere are unfinished there. Both are totals, so that the next report makes up for a lost one."""
+    def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
+        """Take in the load in a status. `in_flight` is the number of runs from here that it has not received.
+
+        The load is a complete state, so the next status makes up for a lost one.
+        """
         executor = self.executors.get(address)
-        if executor is None:
+        if executor is None or not executor.takes_runs or not (status.running or status.serves_ours):
             return
         self.reported_at[executor.kind] = now
+        for run in status.run_times:
+            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
+                self.set_run_time(run.function, run.microseconds)
         if not executor.reports:
             self.reporting[executor.kind].add(executor)
-            executor.reports = executor.is_ours = True
-            executor.sent = received
-            self._update_free(executor)
-        executor.least_depth = least_depth
-        in_flight = (executor.sent - received) & COUNT_MASK
-        # More than half of the range: the executor counts from before its runs were forgotten here.
-        if in_flight > COUNT_MASK // 2 or (not open and now - executor.sent_at > LOST_S):
-            in_flight = 0
-        runs, unfinished = executor.runs, in_flight + open
-        while len(runs) > unfinished:
+            executor.reports = True
+        if executor.was_idle and not in_flight:
+            measured_us = min(int((now - executor.sent_at) * 1e6) - status.last_run_age_us, MAX_ROUND_TRIP_US)
+            known_us, executor.was_idle = executor.round_trip_us, False
+            executor.round_trip_us = max(
+                1, min(measured_us, known_us * 9 // 8 + 1) if known_us else measured_us
+            )
+        executor.least_depth, executor.is_late, executor.utilization = (
+            status.least_depth,
+            status.is_late,
+            status.busy,
+        )
+        runs = executor.runs
+        unfinished = min(in_flight, len(runs)) + status.open
+        ended = len(runs) - unfinished
+        for _ in range(ended):
             executor.left_us -= runs.popleft()
         executor.others = unfinished - len(runs)
+        if ended > 0:
+            self._plan_ahead(executor, now)
+        else:
+            self._update_room(executor)
+
+    def look_ahead(self, now: float, waiting: int) -> None:
+        """Give those executors room whose runs should end soon, if enough calls wait. With fewer calls, one
+        might wait behind a slow run while another executor is idle."""
+        while self.ahead and self.ahead[0][0] <= now:
+            at, _, executor = heapq.heappop(self.ahead)
+            if executor.ahead_at == at and waiting > len(self.reporting[executor.kind]):
+                executor.is_ahead = True
+                self._update_room(executor)
+
+    def room_us(self, executor: Executor) -> int:
+        """Return how much more work an executor has room for."""
+        room_us = RESERVED_ROOM_US if executor.is_reserved else ROOM_US
+        return room_us + executor.round_trip_us - executor.left_us
+
+    def _plan_ahead(self, executor: Executor, began: float) -> None:
+        """`began` is when the executor's status says, or would say, that its present runs have begun."""
+        executor.is_ahead, executor.ahead_at = False, math.inf
+        if began < math.inf and executor.left_us < LONG_US and (missing_us := -self.room_us(executor)) >= 0:
+            executor.ahead_at = began + missing_us / 1e6
+            heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
         self._update_room(executor)
-
-    def is_still_idle(self, address: Address, least_depth: int, now: float) -> bool:
-        """Return whether a load report without unfinished runs changes nothing. Most reports are like this,
-        and `on_load` takes several times as long."""
-        executor = self.executors.get(address)
-        if (
-            executor is None
-            or not executor.reports
-            or executor.runs
-            or executor.others
-            or executor.least_depth != least_depth
-        ):
-            return False
-        self.reported_at[executor.kind] = now
-        return True
-
-    def on_no_load(self, address: Address) -> None:
-        """Take in that a status had no load report: the executor is an original one, or was replaced
-        by one."""
-        executor = self.executors.get(address)
-        if executor is not None and executor.reports:
-            executor.is_ours = False
-            self._forget_load(executor)
-            self._update_free(executor)
 
     def set_run_time(self, function: str, run_us: int) -> None:
         if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report those again that are still used
@@ -143,7 +163,8 @@ class Availability:
             executor.reports
             and not executor.overloaded
             and not executor.others
-            and executor.left_us < (RESERVED_ROOM_US if executor.is_reserved else ROOM_US)
+            and not executor.is_late
+            and (executor.is_ahead or self.room_us(executor) > 0)
         )
         has_room = can_run and not executor.least_depth and not executor.is_reserved
         if has_room != executor.has_room:
@@ -159,8 +180,8 @@ class Availability:
 
     def _forget_load(self, executor: Executor) -> None:
         self.reporting[executor.kind].discard(executor)
-        executor.reports = False
-        executor.sent = executor.left_us = executor.others = executor.least_depth = 0
+        executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
+        executor.left_us = executor.others = executor.least_depth = 0
         executor.runs.clear()
         self._update_room(executor)
 
@@ -171,7 +192,8 @@ class Availability:
         return [
             executor
             for executor in self.executors.values()
-            if executor.kind == kind and (executor.reports or self._is_standalone or not executor.functions)
+            if executor.kind == kind
+            and (executor.takes_runs or self._is_standalone or not executor.functions)
         ]
 
     def book(self, executor: Executor) -> None:
@@ -180,7 +202,8 @@ class Availability:
 
     def _is_free(self, executor: Executor) -> bool:
         # Executors that are only known from other schedulers may be gone.
-        return executor.reported and not executor.reports and (self._is_standalone or not executor.functions)
+        is_by_load = executor.takes_runs and self._places_calls
+        return executor.reported and not is_by_load and (self._is_standalone or not executor.functions)
 
     def _update_free(self, executor: Executor) -> None:
         self._set_free(executor, self._is_free(executor))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -27,8 +28,8 @@ class Status(NamedTuple):
     process: int = 0
     """A random number for each process of the executor; 0 for the first one, and always for original
     Cloudburst executors."""
-    reconnections: int = 0
-    """How often a connection for calls was replaced. Calls in flight on the old one are lost."""
+    takes_runs: bool = False
+    """As in `Executor`."""
 
     @property
     def address(self) -> Address:
@@ -80,12 +81,21 @@ class Executor:
     recent: int = 0
     """Calls that it was sent within `policy.window_s`."""
 
+    takes_runs: bool = False
+    """It speaks our protocol for calls, and not only the original one."""
     reports: bool = False
-    """It reports its load. The fields below are only used for such executors."""
-    sent: int = 0
-    """Runs that it was sent from here, modulo 2**32."""
+    """Its present process has reported its load. The fields below are only used for such executors."""
     sent_at: float = 0.0
-    """When it was sent the last one."""
+    """When it was sent the last run."""
+    was_idle: bool = False
+    """Whether it had no other run then."""
+    round_trip_us: int = 0
+    ahead_at: float = math.inf
+    """When it needs the next run, so that this arrives just before the present ones end."""
+    is_ahead: bool = False
+    """That time has come, and many calls wait."""
+    is_late: bool = False
+    """A function there takes much longer than usual."""
     client: bytes | str = b""
     """Whose call that was."""
     runs: deque[int] = field(default_factory=deque)

@@ -22,12 +22,12 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from ray_sched.config import Config
-from ray_sched.core.placement.availability import COUNT_MASK, ROOM_US, Availability
+from ray_sched.core.placement.availability import ROOM_US, Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
 from ray_sched.core.placement.executor_pool import ExecutorPool
 
-__all__ = ["COUNT_MASK", "DEPARTED_KEPT", "ROOM_US", "ExecutorPool", "ExecutorTable"]
+__all__ = ["DEPARTED_KEPT", "ROOM_US", "ExecutorPool", "ExecutorTable"]
 
 MAX_PAUSE_S = 2.0
 """After a longer time between two checks for silent executors, this process itself was suspended."""
@@ -43,8 +43,8 @@ DEPARTED_KEPT = 10_000
 class ExecutorTable(Availability):
     """All executors, the functions that they hold, and the keys that are cached at their addresses."""
 
-    def __init__(self, config: Config) -> None:
-        super().__init__(config)
+    def __init__(self, config: Config, *, places_calls: bool = False) -> None:
+        super().__init__(config, places_calls)
         self._usual_utilization = min(config.policy.max_utilization, 1.0)
         self._pin_grace_s = config.constants.pin_grace_s
         """How long a pin counts although a status does not list it."""
@@ -61,7 +61,14 @@ class ExecutorTable(Availability):
         """Take in a status. Return True if it changed more than the time and the utilization."""
         address, functions = status.address, [*status.functions]
         if self.on_unchanged_status(
-            address, functions, status.utilization, status.running, status.kind, status.process, now
+            address,
+            functions,
+            status.utilization,
+            status.running,
+            status.kind,
+            status.process,
+            now,
+            status.takes_runs,
         ):
             return False
         executor = self.executors.get(address)
@@ -82,10 +89,14 @@ class ExecutorTable(Availability):
         executor.reported = True
         executor.process = status.process or executor.process
         executor.utilization = status.utilization
-        if executor.kind != status.kind:
+        if (executor.kind, executor.takes_runs) != (status.kind, status.takes_runs):
             self._set_free(executor, False)
             self._forget_load(executor)
             executor.kind = status.kind
+            executor.takes_runs = status.takes_runs
+            if self._places_calls:
+                executor.is_ours = status.takes_runs
+            (self.ours.add if status.takes_runs else self.ours.discard)(address)
             changed = True
         if executor.suspected and not executor.full:
             self._set_suspected(executor, False)
@@ -106,6 +117,7 @@ class ExecutorTable(Availability):
         kind: str,
         process: int,
         now: float,
+        takes_runs: bool = False,
     ) -> bool:
         """Take in the fields of a status if they change nothing but the time and the utilization. Otherwise
         return False and do nothing.
@@ -122,6 +134,7 @@ class ExecutorTable(Availability):
             or (executor.suspected and not executor.full)
             or (executor.unconfirmed and not executor.is_ours)
             or executor.kind != kind
+            or executor.takes_runs != takes_runs
             or executor.free != self._is_free(executor)
             or not 0.0 <= utilization <= self._usual_utilization
             or (process and (process != executor.process or process == self._replaced.get(address)))
@@ -136,7 +149,7 @@ class ExecutorTable(Availability):
         executor = self.executors.get(status.address)
         if executor is None or not status.running or status.process in (0, executor.process):
             return None
-        return status._replace(running=False, functions=(), reconnections=0)
+        return status._replace(running=False, functions=())
 
     def is_from_old_process(self, status: Status) -> bool:
         """Return whether this is a late status from a process that has been replaced."""
@@ -265,6 +278,7 @@ class ExecutorTable(Availability):
         executor = self.executors.pop(address, None)
         if executor is None:
             return
+        self.ours.discard(address)
         for calls in self._recent_calls:
             calls.pop(executor, None)
         self._backing_off.pop(executor, None)
@@ -316,6 +330,7 @@ class ExecutorTable(Availability):
                     e.utilization,
                     kind=e.kind,
                     process=e.process,
+                    takes_runs=e.takes_runs,
                 ),
                 e.last_seen,
             )

@@ -24,19 +24,19 @@ class SharedArgumentError(BadMessageError):
     """An argument is in shared memory, and the executor may be an original one."""
 
 
-def runs_on_reporting(table: ExecutorTable, plan: Plan) -> bool:
-    """Return whether a DAG runs on executors that report their load.
+def runs_on_ours(table: ExecutorTable, plan: Plan) -> bool:
+    """Return whether a DAG runs on our executors.
 
-    These can run functions that are not pinned there. But a function that is pinned only on executors
-    that do not report has to run there.
+    These can run functions that are not pinned there. But a function that is pinned only on original
+    executors has to run there.
     """
-    if not table.reported_at or not (reporting := sum(map(len, table.reporting.values()))):
+    if not table.ours:
         return False
-    if reporting == len(table.executors):
+    if len(table.ours) == len(table.executors):
         return True
     for name in plan.names:
         holders = table.functions.get(name)
-        if holders is not None and not any(executor.reports for executor in holders):
+        if holders is not None and not any(executor.takes_runs for executor in holders):
             return False
     return True
 
@@ -68,9 +68,9 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
     After SharedArgumentError the client sends them again, in the message. BadMessageError is final, so it
     needs the executor's own status: one that is known only from another scheduler may be ours.
     """
-    if executor.is_ours:
-        return
     _check_in_message(arguments)
+    if executor.takes_runs:
+        return
     if executor.reported and arguments.keywords:
         raise BadMessageError(
             f"{function!r} would run on an original executor, which takes no keyword arguments: "
@@ -83,16 +83,17 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
         )
 
 
-def check_dag_arguments(plan: Plan, call: cb.DagCall, picked: Sequence[Executor]) -> None:
+def check_dag_arguments(
+    plan: Plan, given: Mapping[str, cb.Arguments], continuation: cb.Continuation, picked: Sequence[Executor]
+) -> None:
     """As `check_arguments`, for the executor of each function."""
     for name, executor in zip(plan.names, picked, strict=True):
-        if name in call.function_args:
-            check_arguments(executor, name, call.function_args[name])
-    if not all(executor.is_ours for executor in picked):
-        while call.HasField("continuation"):  # now, or this DAG would run twice
-            call = call.continuation.call
-            for arguments in call.function_args.values():
-                _check_in_message(arguments)
+        if name in given:
+            check_arguments(executor, name, given[name])
+    while continuation.name:  # now, or this DAG would run twice
+        for arguments in continuation.call.function_args.values():
+            _check_in_message(arguments)
+        continuation = continuation.call.continuation
 
 
 def _check_in_message(arguments: cb.Arguments) -> None:

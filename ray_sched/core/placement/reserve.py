@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from ray_sched.core.calls.waiting_calls import CallerId
+from ray_sched.core.calls.call import CallerId
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.executor import Executor
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.waiting_calls import WaitingCalls
+from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.placement.availability import LONG_US, Availability
 from ray_sched.core.placement.executor import Executor
@@ -51,8 +51,7 @@ def needed_by_calls(
         if not is_dag:
             parts[kind] += number * _part(table.run_us.get(name, LONG_US))
         elif name in plans:
-            for each, part in _parts_of_dag(plans[name], table.run_us).items():
-                parts[each] += number * part
+            parts[kind] += number * _part(sum(table.run_us.get(each, LONG_US) for each in plans[name].names))
     needed = {}
     for kind in {*parts, *table.reporting}:
         executors = table.reporting[kind].items
@@ -74,20 +73,6 @@ def _running(executor: Executor, now: float) -> float:
     if executor.others or executor.least_depth or executor.is_reserved:
         return 1.0
     return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0
-
-
-def _parts_of_dag(plan: Plan, run_us: Mapping[str, int]) -> dict[str, float]:
-    """Return the same for a call of a DAG: for the functions that can run side by side."""
-    if plan.is_chain:
-        part = _part(sum(run_us.get(name, LONG_US) for name in plan.names))
-        return {plan.kinds[0]: part}
-    most = dict.fromkeys(plan.kinds, 0.0)
-    for step in plan.steps:
-        for kind in plan.kinds:
-            functions = [plan.functions[position] for position in step]
-            parts = [_part(run_us.get(each.name, LONG_US)) for each in functions if each.kind == kind]
-            most[kind] = max(most[kind], math.fsum(parts))
-    return most
 
 
 class Placed(NamedTuple):

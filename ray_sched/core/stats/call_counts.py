@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.core.calls.waiting_calls import WaitingCalls
+from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.stats.arrivals import MAX_NAME
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import zmq
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
-from ray_sched.core.calls.lost_calls import DoneCalls
+from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.executor.code.loaded_functions import PREFIX
 from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged
@@ -29,8 +29,6 @@ from ray_sched.wire import shared_pb2
 
 logger = logging.getLogger(__name__)
 
-RECEIVE_S: Final = 0.2
-"""The longest wait for messages."""
 BUSY_S: Final = 0.05
 """The I/O thread receives if the run thread has not done so for this time. It checks this as often..."""
 IDLE_PAUSE_S: Final = 0.2
@@ -50,7 +48,6 @@ class IoThread:
         self._run_thread = run_thread
         self._exit_process = exit_process
         self._time_limits = TimeLimits(parts, run_thread, exit_process)
-        self._done_calls = DoneCalls()
         self._cached_keys: list[str] = []
         """The cached keys that were published last."""
         self._timestamps: dict[str, int] = {}
@@ -78,9 +75,9 @@ class IoThread:
             try:
                 busy_since = run_thread.busy_since
                 if busy_since is not None and now - busy_since >= BUSY_S:
-                    parts.receiver.stand_in(RECEIVE_S, **run_thread.wanted())
-                    if parts.arrivals.has_pins and run_thread.running.all:
-                        parts.arrivals.has_pins = False
+                    parts.receiver.stand_in(BUSY_S, **run_thread.wanted())
+                    if parts.events.has_pins and run_thread.running.all:
+                        parts.events.has_pins = False
                         threading.Thread(target=run_thread.load_pins, daemon=True).start()
                 else:
                     is_idle = now - run_thread.last_work > IDLE_S and not run_thread.running.all
@@ -88,10 +85,10 @@ class IoThread:
                 now = time.monotonic()
                 self._time_limits.check(now)
                 self._return_calls(now)
+                parts.reports.tick(now)
                 if now >= next_report:
                     next_report = now + constants.status_period_s
-                    parts.reports.reconnections = parts.receiver.reconnections
-                    parts.reports.period(now, self._done_calls.age_s(parts.journal.progress(), now))
+                    parts.reports.period(now)
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()
                     parts.cache.remove_constants()
@@ -108,17 +105,27 @@ class IoThread:
                     logger.exception("The I/O thread of executor %s goes on after an error", parts.place)
 
     def _return_calls(self, now: float) -> None:
-        """Calls were sent here because the one before them should have been short. Return them if it
-        was not."""
+        """Return the calls behind a function that takes much longer than the Ingress expects."""
         parts, running = self._parts, self._run_thread.running
-        if not parts.queue.queued and not parts.arrivals.events and not parts.held.by_caller:
-            return
-        is_long = any(now - function.began >= BUSY_S for function in running.all.copy())
-        if (is_long or parts.load.async_depth) and parts.lock.acquire(blocking=False):
+        late = [
+            each
+            for each in running.all.copy()
+            if now - each.began >= BUSY_S + self._expected_s(each.function)
+        ]
+        is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
+        has_queued = (late or parts.load.async_depth) and (parts.queue.queued or parts.events.queued)
+        if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:
-                self._run_thread.return_calls()
+                parts.load.is_late = any(not each.waiting_threads and each in running.all for each in late)
+                if self._run_thread.return_calls() or is_new:
+                    parts.reports.status()
             finally:
                 parts.lock.release()
+
+    def _expected_s(self, function: str) -> float:
+        """Nothing is sent ahead for a function that is new, or long."""
+        usual_s = self._parts.load.usual_s(function)
+        return usual_s if usual_s < LONG_US / 1e6 else 0.0
 
     def _publish_cached_keys(self) -> None:
         """Store which values are cached on this machine. Schedulers prefer it for calls that use them."""
@@ -147,7 +154,7 @@ class IoThread:
                     known[key] = timestamp
             self._timestamps = known
             if changed:
-                parts.arrivals.events.append(FunctionsChanged(tuple(changed)))
+                parts.events.queued.append(FunctionsChanged(tuple(changed)))
                 parts.receiver.wake()
 
         if names:

@@ -5,7 +5,6 @@ Each line is sent at once, because the process may end right after it.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
@@ -15,14 +14,11 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable
 from typing import Any, Final, TextIO
 
-from ray_sched.core.calls.programs import first_id
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
-from ray_sched.core.executing.events import RunRequest
-from ray_sched.errors import RaySchedError
-from ray_sched.executor.io.outbox import Outbox
+from ray_sched.core.executing.requests import RunRequest
+from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process.process_settings import set_callers_log_level
 from ray_sched.runtime import nesting
-from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 
 BURST: Final = 500
@@ -43,7 +39,7 @@ class _Output:
 
     def __init__(self, request: RunRequest, place: str) -> None:
         self.request = request
-        self.source = f"{place} {request.function}"
+        self.source = f"{place} {request.number}"
         self.lines: deque[str] = deque(maxlen=KEPT_LINES)
         self.count = 0
         self._rest = ""
@@ -76,9 +72,8 @@ class _Output:
         number, self._left_out = self._left_out, 0
         return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
 
-    def message(self, lines: list[str]) -> bytes:
-        progress = cb.Progress(source=self.source, number=self.count - len(lines), lines=lines)
-        return answer_forms.running(progress)
+    def message(self, lines: list[str]) -> cb.Progress:
+        return cb.Progress(source=self.source, number=self.count - len(lines), lines=lines)
 
 
 def _shown(line: str) -> str:
@@ -89,11 +84,11 @@ def _shown(line: str) -> str:
 class Prints:
     """Thread-safe."""
 
-    def __init__(self, outbox: Outbox, place: str) -> None:
-        self._outbox = outbox
+    def __init__(self, reports: Reports, place: str) -> None:
+        self._reports = reports
         self._place = place
-        self.open: dict[str, _Output] = {}
-        """The calls that have printed and not ended, by id."""
+        self.open: dict[RunRequest, _Output] = {}
+        """The runs that have printed and not ended."""
         self._kept: OrderedDict[str, str] = OrderedDict()
         self._kept_bytes = 0
         self._lock = threading.RLock()
@@ -120,41 +115,40 @@ class Prints:
         function = nesting.current()
         if function is None or function.request is None or os.getpid() != self._pid:
             return
-        call_id = function.request.answer_to.call_id
+        request = function.request
         with self._lock:
-            if call_id not in self.open:
+            if request not in self.open:
                 if len(self.open) >= MAX_OPEN:
                     self.end(next(iter(self.open)))
-                self.open[call_id] = _Output(function.request, self._place)
-            output = self.open[call_id]
+                self.open[request] = _Output(request, self._place)
+            output = self.open[request]
             if lines := output.write(text):
                 self._send(output, output.message(lines))
 
     def of(self, call_id: str) -> list[str]:
         """Return what a call has printed here, in all its attempts."""
-        wanted = first_id(call_id)
         with self._lock:
-            running = [output for id, output in self.open.items() if first_id(id) == wanted]
-            return self._kept.get(wanted, "").splitlines() + [line for each in running for line in each.lines]
+            running = [output for request, output in self.open.items() if request.id == call_id]
+            return self._kept.get(call_id, "").splitlines() + [
+                line for each in running for line in each.lines
+            ]
 
-    def end(self, call_id: str) -> None:
+    def end(self, request: RunRequest) -> None:
         """Send the last lines of a call, and keep all of them."""
         with self._lock:
-            output = self.open.pop(call_id, None)
+            output = self.open.pop(request, None)
             if output is not None:
                 if lines := output.write("", is_last=True):
                     self._send(output, output.message(lines))
-                id, text = first_id(call_id), "".join(f"{line}\n" for line in output.lines)
+                id, text = request.id, "".join(f"{line}\n" for line in output.lines)
                 self._kept[id] = self._kept.get(id, "") + text
                 self._kept_bytes += len(text)
                 while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
                     self._kept_bytes -= len(self._kept.popitem(last=False)[1])
 
-    def _send(self, output: _Output, message: bytes) -> None:
-        to = output.request.answer_to
-        if output.request.prints and to.reply_to:
-            with contextlib.suppress(RaySchedError):
-                self._outbox.send(to.reply_to, to.call_id.encode(), message)
+    def _send(self, output: _Output, progress: cb.Progress) -> None:
+        if output.request.header.prints:
+            self._reports.progress(output.request, progress)
 
 
 class _Copying:

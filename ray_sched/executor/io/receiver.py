@@ -6,19 +6,16 @@ import contextlib
 import logging
 import os
 import select
-import socket as sockets
 import threading
 from collections import deque
-from collections.abc import Callable, Container, Sequence, Sized
+from collections.abc import Callable, Container, Sized
 from typing import Final
 
 import zmq
 from google.protobuf.message import DecodeError
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.catalog.dag_plans import BEGIN
 from ray_sched.core.executing.events import (
-    CallArrived,
     DepartArrived,
     Event,
     PinArrived,
@@ -26,6 +23,7 @@ from ray_sched.core.executing.events import (
     TriggerArrived,
     UnpinArrived,
 )
+from ray_sched.core.executing.requests import OriginalRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -34,7 +32,7 @@ from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
-from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, receive
+from ray_sched.wire.sockets import bind_pull, receive
 
 logger = logging.getLogger(__name__)
 
@@ -48,11 +46,6 @@ HANDOVER_S: Final = 1.0
 """How long to wait for another thread to stop receiving. It stops after the current message."""
 HOLDERS: Final = "another executor with this thread id on the same address, or one that is still stopping,"
 
-EVENTS: Final = int(zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
-"""The events that a socket's monitor reports."""
-MAX_PEERS: Final = 1000
-"""Addresses that are remembered for each port."""
-
 
 class Receiver:
     """Binds seven ports, and receives in the thread that calls `receive`.
@@ -61,8 +54,8 @@ class Receiver:
     also read it.
 
     Args:
-        begin: Adds calls to the journal, and returns their numbers. This happens before their events are
-            emitted. The second argument is whether callers can send them again if they do not start here.
+        begin: Adds a call of the original protocol to the file of unfinished calls, and returns its number.
+        on_typed: Gets our own messages, and their types.
         inbox: Gets the user messages, as bytes.
         emit: Gets all other events.
         max_message_bytes: The connection of a sender is closed if its message is larger.
@@ -77,7 +70,8 @@ class Receiver:
         ip: str,
         tid: int,
         layout: Layout,
-        begin: Callable[[Sequence[Destination], bool], Sequence[int]],
+        begin: Callable[[Destination], int],
+        on_typed: Callable[[bytes, bytes], None],
         inbox: deque[bytes],
         emit: Callable[[Event], None],
         *,
@@ -87,10 +81,9 @@ class Receiver:
         keys: Keys | None = None,
     ) -> None:
         self.bad_messages = 0
-        self.reconnections = 0
-        """How often a known address has connected again to a port for calls."""
         self._max_name_bytes = max_name_bytes
         self._begin = begin
+        self._on_typed = on_typed
         self._inbox = inbox
         self._emit = emit
         self._warnings = RateLimitedWarnings(logger)
@@ -104,8 +97,6 @@ class Receiver:
         self._closed = False
         self._wake = Waker()
         self._takers: dict[Socket, Callable[[bytes], None]] = {}
-        self._monitors: dict[Socket, KnownSenders] = {}
-        """The monitors of the ports for calls."""
         self._calls: list[Socket] = []
         self._work: list[Socket] = []
         """All sockets except that of user messages, which is always read."""
@@ -155,11 +146,7 @@ class Receiver:
                     self._work.append(socket)
                     if base in work:
                         self._calls.append(socket)
-                if base in (layout.call, layout.schedule):
-                    self._monitors[socket.get_monitor_socket(EVENTS)] = KnownSenders()
-            self._order = {
-                socket: position for position, socket in enumerate([*self._takers, *self._monitors])
-            }
+            self._order = {socket: position for position, socket in enumerate(self._takers)}
             self._readiness = Readiness(self._order, self._wake)
         except BaseException:
             self.close()
@@ -255,10 +242,8 @@ class Receiver:
                 with self._reading_messages:
                     is_empty = self._receive_user_messages(BATCH)
                     self._has_user_messages = not is_empty
-            elif socket in self._takers:
-                is_empty = self._receive_batch(socket)
             else:
-                is_empty = self._on_connections(socket)
+                is_empty = self._receive_batch(socket)
             if not is_empty:
                 self._readiness.check(socket)
 
@@ -292,9 +277,12 @@ class Receiver:
 
     def _handle(self, socket: Socket, parts: list[bytes]) -> None:
         try:
-            if len(parts) != 1:
+            if len(parts) == 1:
+                self._takers[socket](parts[0])
+            elif len(parts) == 2 and self._takers[socket] == self._on_call:
+                self._on_typed(*parts)
+            else:
                 raise BadMessageError(f"a message of {len(parts)} parts: send one")
-            self._takers[socket](parts[0])
         except (BadMessageError, DecodeError) as error:
             self.bad_messages += 1
             self._warnings.add("A message was dropped", error)
@@ -306,32 +294,17 @@ class Receiver:
             if self._closed:
                 return
             self._closed = True
-            for socket in [*self._takers, *self._monitors]:
-                with contextlib.suppress(zmq.ContextTerminated):
-                    socket.disable_monitor()
+            for socket in self._takers:
                 socket.close(0)
             if self._readiness is not None:
                 self._readiness.close()
             self._messages_changed.close()
             self._wake.close()
 
-    def _on_connections(self, monitor: Socket) -> bool:
-        """Count reconnections. Messages may have been lost when the old connection broke."""
-        for _ in range(BATCH):
-            try:
-                event = receive(monitor)[0]
-            except zmq.Again:
-                return True
-            self.reconnections += self._monitors[monitor].is_reconnection(event)
-        return False
-
     def _on_schedule(self, message: bytes) -> None:
         schedule = parse(cb.DagSchedule, message)
         self._check(message, schedule.id, schedule.output_key, schedule.target_function, schedule.dag.name)
-        answer_to = Destination.of_error(schedule)
-        is_first = schedule.whole or BEGIN in schedule.triggers
-        [entry] = self._begin([answer_to], is_first and bool(answer_to.reply_to))
-        self._emit(ScheduleArrived(schedule, entry, answer_to))
+        self._emit(ScheduleArrived(schedule, self._begin(Destination.of_error(schedule))))
 
     def _on_trigger(self, message: bytes) -> None:
         trigger = parse(cb.DagTrigger, message)
@@ -340,27 +313,8 @@ class Receiver:
 
     def _on_call(self, message: bytes) -> None:
         call = parse(cb.FunctionCall, message)
-        if call.name or not call.calls:
-            self._take_call(call, message)
-            return
-        messages = call.calls[:]
-        calls = [*map(cb.FunctionCall.FromString, messages)]
-        if max(map(len, messages)) > self._max_name_bytes or not all(
-            [each.reply_to and not each.cancel for each in calls]
-        ):
-            for each, body in zip(calls, messages, strict=True):
-                self._take_call(each, body)
-            return
-        destinations = [*map(Destination.of_call, calls)]
-        for event in map(CallArrived, calls, self._begin(destinations, True), destinations):
-            self._emit(event)
-
-    def _take_call(self, call: cb.FunctionCall, message: bytes) -> None:
-        if len(message) > self._max_name_bytes:
-            self._check(message, call.id, call.response_key, call.name)
-        answer_to = Destination.of_call(call)
-        entry = 0 if call.cancel else self._begin([answer_to], bool(answer_to.reply_to))[0]
-        self._emit(CallArrived(call, entry, answer_to))
+        self._check(message, call.response_key, call.name)
+        self._emit(OriginalRequest.of_call(call, self._begin(Destination.of_call(call))))
 
     def _on_pin(self, message: bytes) -> None:
         pin = parse(internal.PinFunction, message)
@@ -377,44 +331,3 @@ class Receiver:
 
     def _on_depart(self, message: bytes) -> None:
         self._emit(DepartArrived(is_message=True))
-
-
-class KnownSenders:
-    """The IP addresses that have connected to a port, from the events of its monitor.
-
-    Only connections with a ZeroMQ handshake count, because some programs only check whether the port is open.
-    The event of a handshake does not say which connection it belongs to: the oldest one without a handshake
-    is taken.
-    """
-
-    def __init__(self) -> None:
-        self._accepted: dict[int, str] = {}
-        self._peers: dict[str, None] = {}
-
-    def is_reconnection(self, message: bytes) -> bool:
-        """Return whether the event is that a known address has connected again."""
-        event, descriptor = MONITOR_EVENT.unpack(message)
-        if event == zmq.EVENT_ACCEPTED:
-            self._accepted[descriptor] = _peer_of(descriptor)
-        elif event == zmq.EVENT_DISCONNECTED:
-            self._accepted.pop(descriptor, None)
-        elif self._accepted:
-            peer = self._accepted.pop(next(iter(self._accepted)))
-            if peer in self._peers or not peer:
-                return True
-            if len(self._peers) < MAX_PEERS:
-                self._peers[peer] = None
-        return False
-
-
-def _peer_of(descriptor: int) -> str:
-    """Return the IP address at the other end of a connection; "" if it is closed."""
-    connection = None
-    try:
-        connection = sockets.socket(fileno=descriptor)
-        return str(connection.getpeername()[0])
-    except OSError:
-        return ""
-    finally:
-        if connection is not None:
-            connection.detach()  # ZeroMQ closes the descriptor

@@ -1,4 +1,4 @@
-"""Sends an executor's statuses, answers to pins, and statistics.
+"""Sends an executor's statuses with the outcomes of its runs, answers to pins, and statistics.
 
 The run thread reports changes. The I/O thread reports periodically, also while user code runs. The sockets
 have a ZeroMQ context of their own, so that they can be closed properly while the run thread hangs.
@@ -7,21 +7,28 @@ have a ZeroMQ context of their own, so that they can be closed properly while th
 from __future__ import annotations
 
 import logging
+import os
 import random
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.calls.sessions import NUMBERS_PER_S
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.management import ManagementReports
+from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES, Outcomes, Record
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.pins.events import answer_name
 from ray_sched.errors import BadMessageError
+from ray_sched.journal.journal_file import Journal
 from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire import kinds
+from ray_sched.wire import kinds, message_types
+from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import Channels, new_context
@@ -45,6 +52,7 @@ class Reports:
         kind: str,
         now: float,
         load: ExecutorLoad,
+        journal: Journal,
         keys: Keys | None = None,
         *,
         replaces_process: bool = False,
@@ -58,24 +66,32 @@ class Reports:
         self.running = True
         self.last_utilization = 0.0
         self._process = random.SystemRandom().getrandbits(64) if replaces_process else 0
-        self.reconnections = 0
-        """How often senders of calls have connected again."""
         self._config = config
         self.was_told_to_depart = False
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
         self._has_original_ports = tid < config.ports.threads
         """Original programs send to `base + tid`, so they must not hear of threads that listen elsewhere."""
-        self._has_mgmt = bool(config.mgmt) and self._has_original_ports
+        self.has_mgmt = bool(config.mgmt) and self._has_original_ports
         self._ip = ip
         self._tid = tid
         self._type = internal.GPU if kind == kinds.GPU else internal.CPU
         self._kind = "" if kind in kinds.BUILT_IN else kind
-        self._schedulers = [tcp(ip, STATUS) for ip in config.scheduler_ips]
+        self._journal = journal
+        self.outcomes = Outcomes(
+            [tcp(ip, STATUS) for ip in config.scheduler_ips],
+            self._save,
+            lambda: random.SystemRandom().getrandbits(63) + 1,
+            int(time.time() * NUMBERS_PER_S),
+            now,
+        )
+        """Use it through the methods of this class, which hold the lock."""
+        self.wants_receipt = False
+        self._unsent_bytes = 0
         self._state: tuple[object, ...] = ()
         """What the last status contained besides the load."""
         self._serialized_state = b""
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a destructor may print while this thread reports
         self._context = new_context()
         self._sockets = Channels(self._context, SOCKETS, host_names=False, keys=keys)
         # The management node does not use CURVE.
@@ -89,12 +105,76 @@ class Reports:
         with self._lock:
             self._send_status(0.0)
 
-    def ended(self, received: list[int]) -> None:
-        """Report that the previous process has ended, and that its functions are no longer pinned."""
+    def begin(self, died: pb.Outcome, *, has_ended: bool) -> int:
+        """Go on with the sessions of the previous process, and return how many runs have `died` with it.
+
+        If it `has_ended` without a word, report that, since its functions are no longer pinned.
+        """
         with self._lock:
-            self.running = False
-            self._send_status(0.0, received_before=received)
-            self.running = True
+            count = self.outcomes.recover(self._journal.records(), died)
+            self._journal.snapshot = self.outcomes.snapshot
+            self._save(None)
+            if has_ended:
+                self.running = False
+                self._send_status(0.0)
+                self.running = True
+            return count
+
+    def on_message(self, body: bytes, message_type: bytes, emit: Callable[[list[RunRequest]], None]) -> None:
+        """Take in a message from an Ingress, and `emit` its new requests. Raises BadMessageError."""
+        with self._lock:
+            if message_type == message_types.RUN:
+                run = parse(pb.Run, body)
+                emit(self.outcomes.on_run(run, time.monotonic()))
+                if self.outcomes.has_news and not run.ids:
+                    self._send_status(0.0)
+            elif message_type == message_types.CANCELLATION:
+                self.outcomes.on_cancellation(parse(pb.Cancellation, body))
+            elif message_type == message_types.CREDIT:
+                self.outcomes.on_credit(parse(pb.Credit, body))
+            else:
+                raise BadMessageError(f"a message of the type {message_type[:100]!r}")
+
+    def start(self, request: RunRequest) -> bool:
+        """As `Outcomes.start`."""
+        with self._lock:
+            return self.outcomes.start(request)
+
+    def end(self, request: RunRequest, outcome: pb.Outcome | bytes) -> None:
+        """Report an outcome, or a result with nothing to store, with the next status."""
+        with self._lock:
+            if isinstance(outcome, bytes):
+                self.outcomes.succeed(request, outcome)
+                self._unsent_bytes += len(outcome)
+            else:
+                self.outcomes.end(request, outcome)
+                self._unsent_bytes += outcome.ByteSize()
+            if self._unsent_bytes >= MAX_SAVED_BYTES // 2:
+                self._load.due_at = 0.0
+
+    def progress(self, request: RunRequest, progress: cb.Progress) -> None:
+        """Send an item or printed lines at once."""
+        with self._lock:
+            self.outcomes.progress(request, progress)
+            self._send_status(0.0)
+
+    def tick(self, now: float) -> None:
+        """Send the outcomes that wait for a long function, and look after lost reports."""
+        with self._lock:
+            self.outcomes.tick(now)
+            if self.outcomes.has_news:
+                self._send_status(0.0)
+
+    def end_all(self, died: pb.Outcome) -> None:
+        """As `Outcomes.end_all`."""
+        with self._lock:
+            self.outcomes.end_all(died)
+            self._send_status(0.0)
+
+    @property
+    def has_unconfirmed(self) -> bool:
+        with self._lock:
+            return self.outcomes.has_unconfirmed
 
     def stopped(self) -> None:
         """Report that this executor leaves. All later statuses say the same."""
@@ -102,13 +182,13 @@ class Reports:
             self._is_stopped = True
             self._send_status(0.0)
 
-    def period(self, now: float, done_s: float | None = None) -> None:
-        """Send the utilization and the statistics of the last period. For `done_s` see `DoneCalls.age_s`."""
+    def period(self, now: float) -> None:
+        """Send the utilization and the statistics of the last period."""
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
-            self._send_status(self.last_utilization, done_s=done_s)
-            if self._has_mgmt:
+            self._send_status(self.last_utilization)
+            if self.has_mgmt:
                 running = self.running and not self._is_stopped
                 status, statistics = self._for_mgmt.take(self.functions, self.last_utilization, running, now)
                 for port, message in ((MGMT_STATUS, status), (MGMT_STATISTICS, statistics)):
@@ -129,19 +209,19 @@ class Reports:
     def departed(self) -> None:
         """Report to the management node that this executor has left, if it was told to."""
         with self._lock:
-            if self._has_mgmt and self.was_told_to_depart:
+            if self.has_mgmt and self.was_told_to_depart:
                 self._push(tcp(self._config.mgmt, MGMT_DEPART), self._ip.encode(), self._mgmt)
 
     def function_ran(self, name: str, runtime_s: float) -> None:
         """Count a run for the management node."""
-        if self._has_mgmt:
+        if self.has_mgmt:
             with self._lock:
                 self._for_mgmt.function_ran(name, runtime_s)
 
     def dag_ended(self, name: str, runtime_s: float) -> None:
         """Count a DAG call that has its result. `runtime_s` is counted from when the scheduler
         accepted it."""
-        if self._has_mgmt:
+        if self.has_mgmt:
             with self._lock:
                 self._for_mgmt.dag_ended(name, max(0.0, runtime_s))
 
@@ -150,15 +230,16 @@ class Reports:
         with self._lock:
             if not self._closed:
                 self._closed = True
+                self._journal.close(keep=self.outcomes.has_unconfirmed)
                 self._sockets.close(linger_ms)
                 self._mgmt.close(linger_ms)
                 self._context.term()
 
-    def _send_status(self, utilization: float, **fields: Any) -> None:
+    def _send_status(self, utilization: float) -> None:
         # Usually only the load is new. This has to be fast: the executor is idle until its scheduler knows
         # it.
         running = self.running and not self._is_stopped
-        state = self.functions, utilization, running, self.reconnections, self.last_utilization
+        state = self.functions, utilization, running, self.wants_receipt, self.last_utilization
         if state != self._state:
             self._state = state
             self._serialized_state = internal.ThreadStatus(
@@ -171,16 +252,23 @@ class Reports:
                 type=self._type,
                 kind=self._kind,
                 process=self._process,
-                reconnections=self.reconnections,
-                has_load=True,
-                takes_batch=True,
+                pid=os.getpid(),
+                wants_receipt=self.wants_receipt,
                 busy=self.last_utilization,
             ).SerializeToString()
-        load = internal.ThreadStatus(**fields)
-        self._load.fill(load, self.open_runs, time.monotonic())
+        load = internal.ThreadStatus()
+        self._load.fill(load, self.open_runs, now := time.monotonic())
         message = self._serialized_state + load.SerializeToString()
-        for address in self._schedulers:
-            self._push(address, message)
+        self._unsent_bytes = 0
+        for address, of_session in self.outcomes.take(now):
+            self._push(address, message + of_session)
+
+    def _save(self, record: Record | None) -> None:
+        """Add a record to the journal; None: write it anew."""
+        try:
+            self._journal.rewrite() if record is None else self._journal.append(record)
+        except OSError as error:  # the journal is empty, so the next process begins new sessions
+            self._warnings.add("All calls of this process fail if it dies", error)
 
     def _push(self, address: str, message: bytes, sockets: Channels | None = None) -> None:
         if self._closed:

@@ -14,13 +14,15 @@ import threading
 import traceback
 from typing import Final, NamedTuple
 
+from ray_sched.core.calls.sessions import ENDED
 from ray_sched.executor.process import memory_guard
 from ray_sched.runtime.remote_errors import is_ours
+from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
 
-ENDED: Final = "the executor ended while it ran this call"
 SIGNALS: Final = {
     "Segmentation": "SIGSEGV",
     "Aborted": "SIGABRT",
@@ -39,6 +41,12 @@ class ProcessEnd(NamedTuple):
     reason: str = ENDED
     cause: cb.RemoteError.Cause = cb.RemoteError.EXECUTOR_DIED
     traceback: str = ""
+
+    def outcome(self) -> pb.Outcome:
+        """A call that has used up the memory is not repeated: it would end the next executor, too."""
+        kind = pb.Outcome.FAILED if self.cause == cb.RemoteError.OUT_OF_MEMORY else pb.Outcome.MAY_RETRY
+        value = failure(self.reason, cause=self.cause, traceback=self.traceback)
+        return pb.Outcome(kind=kind, error=self.reason, value=value)
 
 
 def take_over(path: os.PathLike[str]) -> ProcessEnd:

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import repeat
 from typing import Any, Final
 
 from ray_sched.blobs import file_transfers, shared_files
 from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.calls.programs import CancelledCalls
-from ray_sched.core.executing.events import (
-    DagRequest,
-    Run,
-    RunRequest,
-)
+from ray_sched.core.executing.events import Run
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.errors import ExecutionError, RaySchedError
-from ray_sched.executor.io.outbox import Outbox
+from ray_sched.errors import ExecutionError
+from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.run.calling import Failed, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.dependencies import Dependencies
@@ -29,10 +25,11 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime.remote_errors import shared_value_gone
 from ray_sched.serialization.values import as_error, from_value
-from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 
-_HAS_FILES: Final = answer_forms.running(cb.Progress(has_files=True))
+_MAY_REFER: Final = repeat((CloudburstReference, list))
+Prepared = tuple[list[Any], Sequence[str]] | Failed
+"""The arguments of a function, and the names of the last ones."""
 
 
 class NotSharedError(Exception):
@@ -53,18 +50,21 @@ class ArgumentReader:
     def __init__(
         self,
         cache: ValueCache,
-        outbox: Outbox,
+        functions: Functions,
         missing_keys: MissingKeys,
-        cancelled: CancelledCalls,
         unlocked: AbstractContextManager[object],
     ) -> None:
         self._cache = cache
-        self._outbox = outbox
+        self._functions = functions
         self._missing_keys = missing_keys
-        self._cancelled = cancelled
         self._unlocked = unlocked
         self._cached: dict[str, CachedValue] = {}
         self._files: list[shared_files.Content] = []
+
+    @property
+    def has_used(self) -> bool:
+        """Whether `release` has something to do."""
+        return bool(self._files or self._cached)
 
     def release(self) -> None:
         """Free the arguments that came from files. That takes time, so send the results first."""
@@ -73,30 +73,48 @@ class ArgumentReader:
             keys, self._cached = [*self._cached], {}
             self._cache.prepare(keys)
 
-    def read(self, request: RunRequest, spreads: bool) -> list[Any] | Failed:
-        """Return the arguments as objects. With `spreads`, the items of a tuple are arguments of
-        their own."""
+    def read(self, run: Run, spreads: bool) -> list[Prepared]:
+        """Return the arguments of each request as objects, with the values of references.
+
+        With `spreads`, the items of a tuple are arguments of their own.
+        """
+        prepared = [self._read(request, spreads) for request in run.requests]
+        for each in prepared:
+            if not isinstance(each, Failed) and any(map(isinstance, each[0], _MAY_REFER)):
+                self._resolve(prepared, run)
+                break
+        return prepared
+
+    def _read(self, request: RunRequest, spreads: bool) -> Prepared:
         try:
-            if self._cancelled and self._cancelled.has(request.answer_to.call_id, time.monotonic()):
+            if request.is_cancelled or request.is_unread:
                 raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
+            message = request.arguments()
+            if request.header.is_causal and request.dependencies is None:
+                request.dependencies = Dependencies(message.dependencies)
             with self._unlocked:
-                values = request.arguments
-                arguments = [self._argument(value, request) for value in values]
+                if request.header.is_dag and request.header.fields.has_files and not request.position:
+                    self._check_files(request)
+                values = message.values[:]
+                arguments = [
+                    self._file(value, request) if value.shared else from_value(value) for value in values
+                ]
             if spreads:
                 arguments = spread(arguments, values)
-            if any([value.shared for value in values]) and request.origin:
-                with contextlib.suppress(RaySchedError):
-                    self._outbox.send(request.answer_to.reply_to, request.id.encode(), _HAS_FILES)
-            if isinstance(request, DagRequest) and request.given:
+            if request.given:
                 arguments += arguments_for_next(request.given[0], spreads)
         except BaseException as error:
             return Failed(error)
-        return arguments
+        return arguments, message.keywords or ()
 
-    def _argument(self, value: cb.Value, request: RunRequest) -> Any:
-        if not value.shared:
-            return from_value(value)
-        content = self._content(request.origin, value.shared)
+    def _check_files(self, request: RunRequest) -> None:
+        """Open the files of all functions of a chain, so that none is missing after the first one has run."""
+        origin = request.header.fields.origin
+        names = {value.shared for each in request.all_arguments() for value in each.values if value.shared}
+        request.files = {name: self._content(origin, name) for name in names}
+
+    def _file(self, value: cb.Value, request: RunRequest) -> Any:
+        content = request.files.get(value.shared) or self._content(request.header.fields.origin, value.shared)
         argument = content.load()
         content.map_ahead()
         self._files.append(content)
@@ -111,19 +129,14 @@ class ArgumentReader:
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 
-    def resolve(
-        self,
-        prepared: list[list[Any] | Failed],
-        run: Run,
-        dependencies: list[Dependencies],
-        is_original: bool,
-    ) -> None:
+    def _resolve(self, prepared: list[Prepared], run: Run) -> None:
         """Replace references by the values of their keys. Those to one key get the same object.
 
         A function of an original client also gets the values of references that are items of a list.
         """
+        is_original = self._functions.is_original(run.requests[0].function)
         in_lists = is_original and not run.batched
-        wanted = [[] if isinstance(each, Failed) else references_in(each, in_lists) for each in prepared]
+        wanted = [[] if isinstance(each, Failed) else references_in(each[0], in_lists) for each in prepared]
         keys: dict[str, bool] = {}
         for references in wanted:
             for each in references:
@@ -147,8 +160,9 @@ class ArgumentReader:
                     if place not in values:
                         assert lattice is not None
                         values[place] = self._referenced(each, lattice, is_original)
-                        dependencies[index].read(each.key, clock_of(lattice))
-                prepared[index] = _replaced(arguments, values, in_lists)
+                        if (dependencies := run.requests[index].dependencies) is not None:
+                            dependencies.read(each.key, clock_of(lattice))
+                prepared[index] = _replaced(arguments[0], values, in_lists), arguments[1]
             except BaseException as error:
                 prepared[index] = Failed(error)
 

@@ -23,8 +23,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from ray_sched.core.executing.events import CallRequest
 from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 from ray_sched.executor.run.calling import Failed, StoppedError
@@ -39,7 +39,7 @@ SHORTEST_RUN_S: Final = 0.0002
 
 @dataclass(eq=False)
 class AsyncCall:
-    request: CallRequest
+    request: RunRequest
     state: ProcessState
     began: float
     finish: Callable[[Any], None] | None
@@ -95,14 +95,14 @@ class AsyncCalls:
             programs.before_change = self._await_step
 
     def start(
-        self, request: CallRequest, work: Coroutine[Any, Any, Any], finish: Callable[[Any], None]
+        self, request: RunRequest, work: Coroutine[Any, Any, Any], finish: Callable[[Any], None]
     ) -> None:
         """Start a task. `finish` gets its result, or a `Failed`, with the lock."""
         loop, context = self._running_loop(), self._context()
         call = AsyncCall(request, context[_state] or (None, {}), time.monotonic(), finish)
         self.all[call] = None
         self.starting += 1
-        self._count(request.depth, 1)
+        self._count(request.header.depth, 1)
 
         def begin() -> None:
             call.task = loop.create_task(work)
@@ -145,7 +145,7 @@ class AsyncCalls:
         return now - call.stopped_at > STOP_S and not self.is_busy()
 
     def close(self) -> None:
-        """Send no further results. The calls stay in the journal."""
+        """Send no further results."""
         for call in self.all.copy():
             call.finish = None
         loop, self._loop = self._loop, None
@@ -229,7 +229,7 @@ class AsyncCalls:
                     finish(result)
             finally:
                 del self.all[call]
-                self._count(call.request.depth, -1)
+                self._count(call.request.header.depth, -1)
                 self.ended_at = now = time.monotonic()
                 self._load.ran(
                     call.request.function, max((now - call.began) / self._limit, SHORTEST_RUN_S), now

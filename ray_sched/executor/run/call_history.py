@@ -5,15 +5,8 @@ from __future__ import annotations
 import time
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import (
-    AnswerPin,
-    Event,
-    Fail,
-    RunRequest,
-    ScheduleArrived,
-    TriggerArrived,
-    names_of,
-)
+from ray_sched.core.executing.events import AnswerPin, Event, Fail, ScheduleArrived, TriggerArrived
+from ray_sched.core.executing.requests import RunRequest, names_of
 from ray_sched.core.stats.history import Ring, serving
 
 
@@ -28,16 +21,12 @@ class History(Ring):
                 self.note(now, (trigger.id, target), "{} is triggered by {}", target, trigger.source)
             case ScheduleArrived(schedule):
                 names = names_of(schedule)
-                if schedule.whole:
-                    self.note(now, names, "DAG {} came, and runs here as a whole", schedule.dag.name)
-                else:
-                    sources = ", ".join(schedule.triggers)
-                    what = "{} is scheduled, and waits for {}"
-                    self.note(now, names, what, schedule.target_function, sources)
+                sources = ", ".join(schedule.triggers)
+                self.note(now, names, "{} is scheduled, and waits for {}", schedule.target_function, sources)
 
-    def request(self, request: RunRequest, what: str, *facts: object, at: float | None = None) -> None:
+    def request(self, request: RunRequest, what: str, *facts: object) -> None:
         """Add an entry about a request. `what` is a format for the function's name and for `facts`."""
-        self.note(time.monotonic() if at is None else at, request.names, what, request.function, *facts)
+        self.note(time.monotonic(), request.names, what, request.function, *facts)
 
     def result(self, to: Destination, what: str, *facts: object) -> None:
         """Add an entry about a call's result."""

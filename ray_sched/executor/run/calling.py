@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import inspect
 import itertools
-import time
 from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError
-from ray_sched.runtime.remote_errors import parts_of
 from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")
@@ -31,6 +29,10 @@ class StoppedError(Exception):
     def __init__(self, reason: str, cause: cb.RemoteError.Cause) -> None:
         super().__init__(reason)
         self.cause = cause
+
+
+class NotRegisteredError(Exception):
+    """The function does not exist."""
 
 
 class Failed:
@@ -78,35 +80,6 @@ def call(
     except BaseException as error:
         return Failed(error)
     return WholeTuple(result) if type(result) is tuple and is_plain(function) else result
-
-
-def call_several(
-    function: Callable[..., Any], library: Any, items: Sequence[tuple[Any, ...]], budget_s: float
-) -> tuple[list[Any], dict[int, tuple[str, bytes, str]], float | None]:
-    """Call a function for items of `Client.map`, until a time is over.
-
-    Return the results, the errors in parts by their positions, and the time that the calls took. The time
-    is None for an async function: its calls run side by side only if each has a message of its own.
-    """
-    results: list[Any] = []
-    errors: dict[int, tuple[str, bytes, str]] = {}
-    if getattr(function, "is_async", False):
-        return results, errors, None
-    if not is_plain(function):
-        items = [*map(_flat, items)]
-    began, run_s, kind = time.monotonic(), 0.0, None
-    for item in items:
-        try:
-            result = function(library, *item)
-            kind = type(result)
-            results.append(library.completed(result) if kind in UNFINISHED else result)
-        except BaseException as error:
-            errors[len(results)] = parts_of(error)
-            results.append(None)
-        run_s = time.monotonic() - began
-        if run_s >= budget_s:
-            break
-    return results, errors, None if kind in (CoroutineType, AsyncGeneratorType) else run_s
 
 
 def call_batch(function: Callable[..., Any], library: object, requests: list[list[Any]]) -> list[Any]:

@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from ray_sched.core.calls.programs import CancelledCalls
-from ray_sched.core.executing.events import DagRequest, KeysExist, RunRequest, TriggerArrived
+from ray_sched.core.executing.events import KeysExist, TriggerArrived
+from ray_sched.core.executing.requests import DagRequest, RunRequest
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.wire import cloudburst_pb2 as cb
 
 FIRST_PAUSE_S: Final = 0.002
 """The first pause between two reads of the missing keys. Each pause is twice as long..."""
@@ -36,14 +35,12 @@ class MissingKeys:
     def __init__(
         self,
         kvs: KvsClient,
-        cancelled: CancelledCalls,
         resume: Callable[[KeysExist | TriggerArrived], None],
         stopping: threading.Event,
         timeout_s: float,
     ) -> None:
         self._timeout_s = timeout_s
         self._kvs = kvs
-        self._cancelled = cancelled
         self._resume = resume
         self._stopping = stopping
         self._lock = threading.Lock()
@@ -81,10 +78,14 @@ class MissingKeys:
             with self._lock:
                 requests, self._requests = self._requests, []
                 for request, keys in requests:
-                    is_cancelled = self._cancelled and self._cancelled.has(request.answer_to.call_id, now)
-                    if keys - found and not is_cancelled and not self._is_over(request, now):
+                    if (
+                        keys - found
+                        and not request.is_unread
+                        and not request.is_cancelled
+                        and not self._is_over(request, now)
+                    ):
                         self._requests.append((request, keys - found))
-                    elif isinstance(request, DagRequest) and request.reference.type == cb.MULTIEXEC:
+                    elif isinstance(request, DagRequest) and request.is_multiexec:
                         # The function may have run for other triggers meanwhile.
                         self._resume(TriggerArrived(request.triggers[0]))
                     else:

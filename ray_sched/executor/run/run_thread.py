@@ -8,19 +8,15 @@ thread does the same work as this one (see `running`).
 from __future__ import annotations
 
 import logging
-import math
 import signal
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.executing.events import (
     AnswerPin,
-    CallArrived,
-    CallRequest,
     CountDropped,
     DepartArrived,
     DropDuplicate,
@@ -34,21 +30,18 @@ from ray_sched.core.executing.events import (
     ReportPins,
     Run,
     Tick,
-    TriggerArrived,
     Work,
 )
-from ray_sched.core.executing.run_log import NOT_STARTED, RETURNED
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor.parts import Components, FunctionsChanged
+from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
-from ray_sched.executor.run.running import RunningFunction, RunningFunctions
-from ray_sched.executor.run.short_calls import ShortCalls
-from ray_sched.executor.state.dependencies import Dependencies
+from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of
-from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
@@ -59,11 +52,12 @@ MAX_QUEUED: Final = 10_000
 everything except user messages does."""
 TICK_S: Final = 1.0
 """Period of the checks for triggers that did not come in time. No wait for messages is longer."""
-LONG_S: Final = 0.001
-"""A function that took this long is a long one. After it, the load is reported before the result is sent, so
-that the next call arrives earlier."""
+SHORT_S: Final = 0.001
+"""Outcomes wait for those of the next runs, to share a status, if these usually take less time."""
 STORE_S: Final = 0.1
-"""After a long function, the next one waits up to this time until the result is stored."""
+"""A long function waits up to this time until earlier results of the original protocol are stored."""
+RECEIPT_S: Final = 5.0
+"""Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
 
 
 class RunThread:
@@ -73,7 +67,7 @@ class RunThread:
         self.running = RunningFunctions(
             parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs
         )
-        self.counts = {"calls": 0, "dag_runs": 0, "dropped": 0, "expired": 0, "recovered": 0}
+        self.counts = {"dropped": 0, "expired": 0, "recovered": 0}
         self.last_work = time.monotonic()
         self.busy_since: float | None = time.monotonic()
         """Since when no thread has received messages; None if one does."""
@@ -85,13 +79,13 @@ class RunThread:
         """The pin whose function is being loaded."""
         self._parts = parts
         self._on_departed = on_departed
-        self._short_calls = ShortCalls(parts, self.running, self.counts)
         # These are used for each call.
-        self._events = parts.arrivals.events
+        self._events = parts.events.queued
         self._load = parts.load
         self._queue = parts.queue
         self._receiver = parts.receiver
         self._reports = parts.reports
+        self._outcomes = parts.reports.outcomes
         self._reports.open_runs = self._open_runs
         parts.async_calls.is_busy = lambda: self.running.is_busy
         self._history = parts.history
@@ -99,8 +93,6 @@ class RunThread:
         """Threads that receive messages."""
         self._next_tick = time.monotonic() + TICK_S
         self._has_left = False
-        self._took_long = False
-        """Whether the last function took long."""
 
     def run(self) -> None:
         """Work until the executor is stopped."""
@@ -113,47 +105,26 @@ class RunThread:
                 self._work_while(lambda: True)
         finally:
             if not self.is_abandoned:
-                parts.answers.send_held()
-                for entry, destination in parts.journal.all().items():
-                    parts.answers.executor_died(destination, entry)
-                parts.answers.finish_writes(parts.config.kvs.timeout_s)
+                parts.reports.end_all(DIED)
+                parts.original_answers.executor_died(DIED)
+                parts.original_answers.finish_writes(parts.config.kvs.timeout_s)
                 parts.close()
             parts.close_sockets()
 
     def _answer_previous_calls(self) -> None:
-        """Send an error for each call that the previous process did not finish."""
-        if self._parts.journal.was_there:
-            self._reports.ended(self._parts.received.previous)
-        runs, saved = self._parts.runner.runs, saved_runs.take(self._parts.runs_path)
-        runs.restore(saved)
-        not_begun, died = self._parts.journal.not_begun(), self._parts.previous_end
-        done = self._parts.held.previous
-        for id, (caller, value) in done.items():
-            self._parts.answers.result(
-                Destination(id, "", id, False, "", False, caller), value, Dependencies(), 0
-            )
-        for entry, destination in self._parts.previous_calls.items():
-            if destination.call_id in done:
-                self._parts.journal.remove(entry)
-                continue
-            self.counts["recovered"] += 1
-            reason, cause, stack = (
-                (NOT_STARTED, cb.RemoteError.NOT_STARTED, "") if entry in not_begun else died
-            )
-            self._parts.answers.executor_died(destination, entry, reason, cause, stack)
-            if not saved:  # else that process has answered them, and this is in case the answers got lost
-                error = RETURNED if entry in not_begun else reason
-                runs.add(destination.call_id, "", "", time.time(), 0.0, (error, stack))
-                if entry not in not_begun:
-                    self._load.died.append(destination.call_id)
+        """Report what became of the calls of the previous process."""
+        parts = self._parts
+        parts.endings.runs.restore(saved_runs.take(parts.runs_path))
+        self.counts["recovered"] = parts.recovered + parts.original_answers.executor_died(parts.previous_end)
         self._reports.status()
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
         while condition() and not self._parts.stopping.is_set():
             try:
-                self._parts.answers.send_held()
                 if not self._events:
+                    if self._outcomes.has_news:
+                        self._reports.status()
                     due_at = self._load.due_at
                     self._receive(self._next_tick if due_at is None else min(due_at, self._next_tick))
                 self.handle_events()
@@ -161,7 +132,8 @@ class RunThread:
                 if now >= self._next_tick:
                     self._next_tick = now + TICK_S
                     self._handle(Tick())
-                    self._parts.answers.retry()
+                    self._parts.original_answers.retry()
+                    self._parts.endings.remove_untaken(now)
                 while (work := self._next_work()) is not None:
                     if isinstance(work, Leave) and self._has_new_events():
                         continue
@@ -219,38 +191,27 @@ class RunThread:
             self._load.due_at = time.monotonic()
         for _ in range(MAX_QUEUED):
             event = self._events.popleft()
-            if type(event) is CallArrived and (to := event.answer_to) is not None:  # by far the most
-                name = event.call.name
-                self._history.note(time.monotonic(), (to.call_id, to.key, name), "call of {} came", name)
-                self._queue.add_call(CallRequest(event.call, event.entry, to))
+            if isinstance(event, RunRequest):  # by far the most
+                self._queue.add(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
             else:
                 self._history.arrived(event)
                 if isinstance(event, DepartArrived) and event.is_message:
                     self._reports.was_told_to_depart = True
-                try:
-                    self._handle(event)
-                finally:
-                    if isinstance(event, TriggerArrived):
-                        self._parts.arrivals.triggers.popleft()
+                self._handle(event)
             if not self._events:
                 return
 
-    def return_calls(self, *, is_ending: bool = False) -> None:
-        """Ask callers to send the calls again that wait behind the running function. They may run elsewhere.
-
-        The caller holds the lock. With `is_ending`, the process is about to end: then the journal entries
-        stay open, so that the next process answers if this answer gets lost.
-        """
+    def return_calls(self) -> bool:
+        """Give the Ingress the calls back that wait behind the running function, with the next status. They
+        may run elsewhere. The caller holds the lock. Returns whether there were any."""
         self.handle_events()
-        self._parts.answers.send_held()
-        answer = failure(NOT_STARTED, cause=cb.RemoteError.NOT_STARTED)
-        for request in self._queue.take_not_started(is_ending=is_ending):
-            self._history.request(request, "{} goes back to its caller")
-            entry = 0 if is_ending else request.entry
-            self._parts.answers.error(request.answer_to, answer, entry, request.is_temporary)
-            self._parts.runner.log_run(request, 0.0, (RETURNED, ""))
+        requests = self._queue.take_not_started()
+        for request in requests:
+            self._history.request(request, "{} goes back to the scheduler")
+            self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+        return bool(requests)
 
     def _handle(self, event: Event) -> None:
         for effect in self._queue.handle(event, time.monotonic()):
@@ -279,9 +240,9 @@ class RunThread:
                 self.counts["expired"] += 1
                 self._history.expired(effect)
                 logger.warning("a call expired", extra=fields(id=effect.schedule.id, reason=effect.reason))
-                self._parts.answers.expired(effect)
+                self._parts.original_answers.expired(effect)
             case DropDuplicate(entry):
-                self._parts.journal.remove(entry)
+                self._parts.unfinished.remove(entry)
             case CountDropped():
                 self.counts["dropped"] += 1
 
@@ -307,31 +268,10 @@ class RunThread:
     def _next_work(self) -> Work | None:
         if self._has_left or self._parts.stopping.is_set() or self.running.is_busy:
             return None
-        if self._queue.queued and not self._took_long and not self.running.all:
-            self._run_short_calls()
-            if self.running.is_busy:  # another thread has taken over while one of them waited
-                return None
         work = self._queue.next_work(self.running.least_depth)
         return None if isinstance(work, Leave) and (self.running.all or self._parts.async_calls.all) else work
 
-    def _run_short_calls(self) -> None:
-        self._reports.utilization.begin(time.monotonic())
-        has_run = False
-        while self._short_calls.run_next() and not self._parts.stopping.is_set():
-            has_run = True
-            self._report_if_due()
-        self.last_work = time.monotonic()
-        if not self.running.all:
-            self._reports.utilization.end(self.last_work)
-            if has_run:
-                self._receiver.take_messages()
-                self._parts.inbox.clear()
-
     def _do(self, work: Work) -> None:
-        if self._parts.held.by_caller and not (
-            type(work) is Run and self._load.usual_s(work.function) < LONG_S and not self._took_long
-        ):
-            self._parts.answers.send_held()
         if not self.running.all:
             self._reports.utilization.begin(time.monotonic())
         try:
@@ -348,70 +288,37 @@ class RunThread:
                 self._reports.utilization.end(self.last_work)
 
     def _run(self, run: Run) -> None:
-        if self._took_long:
-            # This function may end the process, and then the last result would be lost.
-            self._parts.answers.await_writes(STORE_S)
-        ended = (True,) * len(run.requests)
+        parts, first = self._parts, run.requests[0]
+        is_long = self._load.usual_s(first.function) >= SHORT_S
+        if is_long:  # it may end the process, and then such a result would be lost
+            parts.original_answers.await_writes(STORE_S)
         for request in run.requests:
-            self._parts.journal.begin(request.entry)
+            if request.owner is not None and not self._reports.start(request):
+                request.is_cancelled = True
         function = self.running.begin(run)
-        program = program_of(run.requests[0].answer_to.call_id)
+        if is_long and self._outcomes.has_news:
+            self._reports.status()
         make_room = partial(self.running.waiting, function)
-        caller = nesting.Caller(function.depth, make_room, program, self._parts.library, run.requests[0])
+        caller = nesting.Caller(function.depth, make_room, program_of(first.id), parts.library, first)
+        ended = [True] * len(run.requests)
         try:
-            on_ran, on_next = partial(self._on_ran, run, function), partial(self._on_next, function)
-            ended = nesting.run(caller, partial(self._parts.runner.run, run, on_ran, on_next))
+            ended = nesting.run(caller, partial(parts.runner.run, run, function))
         finally:
-            if function in self.running.all:
-                self._end(run, function)
-            try:
-                if (
-                    not self.running.all
-                ):  # user messages are only for the functions that ran when they arrived
-                    self._receiver.take_messages()
-                    self._parts.inbox.clear()
-            finally:
+            self.running.end(function)
+            if first.owner is None or len(ended) > 1 or not ended[0]:
                 self._handle(Finished(run, ended))
-        self.handle_events()  # there may be a trigger for the next function of this call
-        first = run.requests[0]
-        if not function.returned:  # the calls wait for keys, or go on in the event loop
-            pass
-        elif isinstance(first, CallRequest):
-            self.counts["calls"] += 1
+        self.handle_events()
+        # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
+        if (first.owner is None and not first.header.has_next) or not all(ended) or not self._queue.queued:
+            self._reports.status()
         else:
-            self.counts["dag_runs"] += len(run.requests)
-        if not (first.has_next and self._queue.queued):  # else the next function probably runs here now
             self._report_if_due()
-
-    def _on_ran(self, run: Run, function: RunningFunction) -> None:
-        """Take in that a function has returned."""
-        function.returned = time.monotonic()
-        self._took_long = function.returned - function.began >= LONG_S
-        if self._took_long:
-            self._end(run, function)
-        else:
-            function.ends_at = math.inf  # the time limit is not for sending the result
-
-    def _end(self, run: Run, function: RunningFunction) -> None:
-        """Count a run, and report the load if necessary."""
-        now = function.returned
-        self.running.end(function)
-        if now:
-            self._load.ran(function.function, now - function.began, now)
-        else:  # it did not run, and others can
-            self._load.due_at = time.monotonic()
-        first = run.requests[0]
-        if isinstance(first, CallRequest) and not first.call.number:
-            self._reports.status()  # original schedulers expect a status after each call
-        elif not first.has_next:
-            self._report_if_due()
-
-    def _on_next(self, function: RunningFunction, name: str) -> None:
-        """The next function of a whole chain begins."""
-        now = time.monotonic()
-        self._load.ran(function.function, now - function.began, now)
-        function.function, function.began = name, now
-        self.counts["dag_runs"] += 1
+        if parts.argument_reader.has_used:  # freeing large arguments takes time
+            self._reports.status()
+            parts.argument_reader.release()
+        if not self.running.all:  # user messages are only for the functions that ran when they arrived
+            self._receiver.take_messages()
+            parts.inbox.clear()
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs: who creates a DAG waits for them."""
@@ -444,7 +351,13 @@ class RunThread:
                 )
 
     def _leave(self) -> None:
-        self._parts.answers.finish_writes(self._parts.config.kvs.timeout_s)
-        self._reports.status()
+        self._parts.original_answers.finish_writes(self._parts.config.kvs.timeout_s)
+        self._reports.wants_receipt = True
+        self._reports.end_all(DIED)
+        until = time.monotonic() + RECEIPT_S
+        while (
+            self._reports.has_unconfirmed and time.monotonic() < until and not self._parts.stopping.is_set()
+        ):
+            self._receive(time.monotonic() + TICK_S / 10)
         self._reports.departed()
         self._on_departed()

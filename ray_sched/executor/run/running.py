@@ -14,8 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from ray_sched.core.executing.events import Run, RunRequest
+from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 
 
@@ -30,8 +31,8 @@ class RunningFunction:
     """Seconds of the monotonic clock, as `ends_at`."""
     ends_at: float
     """When its time limit is over."""
-    returned: float = 0.0
-    """0 while it runs."""
+    has_returned: bool = False
+    """Then its result is being sent, for which the time limit does not hold."""
     waiting_threads: int = 0
     """How many of its threads wait for other calls."""
     waits: int = 0
@@ -80,16 +81,20 @@ class RunningFunctions:
 
     def begin(self, run: Run) -> RunningFunction:
         """Add a function that starts now."""
-        now, requests = time.monotonic(), run.requests
-        limit_s = max([request.time_limit_s for request in requests])
-        depth = max([request.depth for request in requests])
-        function = RunningFunction(run.function, requests, depth, now, now + limit_s if limit_s else math.inf)
+        now, requests, header = time.monotonic(), run.requests, run.requests[0].header
+        limit_s, depth = header.time_limit_s, header.depth
+        if len(requests) > 1:
+            limit_s = max([request.header.time_limit_s for request in requests])
+            depth = max([request.header.depth for request in requests])
+        ends_at = now + limit_s if limit_s else math.inf
+        function = RunningFunction(requests[0].function, requests, depth, now, ends_at)
         self.all.append(function)
         return function
 
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         self.all.remove(function)
+        self._load.is_late = False
         if self.all:
             self._changed.notify_all()
         if function.waiting_threads:  # it has started threads that still wait
@@ -108,6 +113,7 @@ class RunningFunctions:
                     daemon=True,
                 ).start()
                 self._waiting_depths.append(function.depth)
+                self._load.is_late = False
                 self._report()
             function.waiting_threads += 1
             self._changed.notify_all()

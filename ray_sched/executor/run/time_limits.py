@@ -1,7 +1,7 @@
 """Stops functions that run for longer than their time limit, or whose calls are cancelled.
 
 Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
-Before that, the call is answered with an error, and the callers of queued calls are asked to send them again.
+Before that, the run gets an error, and the queued ones are returned.
 Async functions are cancelled instead (see `async_calls.py`).
 """
 
@@ -13,22 +13,19 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.core.executing.events import RunRequest
 from ray_sched.core.executing.run_log import ALL, CANCELLED
-from ray_sched.executor.io.answers import LONG_CALL_S
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
-from ray_sched.executor.run.calling import StoppedError
+from ray_sched.executor.run.calling import Failed, StoppedError
 from ray_sched.executor.run.generators import UNREAD
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
-from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
 
 SEND_S: Final = 0.1
-"""ZeroMQ sends the answers within this time, before the process ends."""
+"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 
 
 class TimeLimits:
@@ -41,24 +38,22 @@ class TimeLimits:
 
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
-        running, cancelled = self._run_thread.running, self._parts.arrivals.cancelled
-        for function in running.all.copy():
-            requests = function.requests  # the next short call may take their place
-            if cancelled and any(cancelled.has(each.answer_to.call_id, function.began) for each in requests):
-                self._stop(function, requests, f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
+        for function in self._run_thread.running.all.copy():
+            if all(request.is_cancelled for request in function.requests):
+                self._stop(function, StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED))
             elif now >= function.ends_at:
-                limit_s = max(request.time_limit_s for request in function.requests)
-                self._stop(function, requests, _too_long(limit_s), cb.RemoteError.TIME_LIMIT)
+                limit_s = max(request.header.time_limit_s for request in function.requests)
+                self._stop(function, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
         if self._parts.async_calls.all:
             self._check_async(now)
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
         for call in parts.async_calls.all.copy():
-            id, limit_s = call.request.id, call.request.time_limit_s
-            if parts.arrivals.cancelled.has(id, call.began):
+            limit_s = call.request.header.time_limit_s
+            if call.request.is_cancelled:
                 error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
-            elif parts.generators.unread.has(id, call.began):
+            elif call.request.is_unread:
                 error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
             elif limit_s and now - call.began >= limit_s:
                 error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
@@ -71,36 +66,28 @@ class TimeLimits:
                 call.stopped_at = math.inf
                 self._exit(call.request.function)
 
-    def _stop(
-        self,
-        function: RunningFunction,
-        requests: tuple[RunRequest, ...],
-        reason: str,
-        cause: cb.RemoteError.Cause,
-    ) -> None:
-        parts, function.ends_at = self._parts, math.inf
-        error, run_s = failure(reason, cause=cause), time.monotonic() - function.began
+    def _stop(self, function: RunningFunction, error: StoppedError) -> None:
+        parts = self._parts
         with parts.lock:
-            if function not in self._run_thread.running.all or function.requests is not requests:
+            if function.has_returned or function not in self._run_thread.running.all:
                 return
-            # The journal entries stay open: if an answer gets lost, the next process sends it again.
+            function.has_returned = parts.load.is_late = True
+            run_s = time.monotonic() - function.began
             for request in function.requests:
-                if run_s >= LONG_CALL_S:
-                    parts.answers.keep(request.answer_to, error)
-                parts.answers.error(request.answer_to, error, 0, request.is_temporary)
-            self._run_thread.return_calls(is_ending=True)
-            for request in function.requests:
-                parts.runner.log_run(request, run_s, (reason, ""))
-            saved_runs.save(parts.runs_path, parts.runner.runs.after(ALL))
+                parts.endings.end(request, Failed(error), run_s, run_s)
+            saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
         self._exit(function.function)
 
     def _exit(self, function: str) -> None:
         parts = self._parts
-        parts.reports.status()
-        parts.answers.await_writes(parts.config.kvs.timeout_s)
-        logger.warning("executor %s ends to stop function %s", parts.place, function)
-        parts.stopping.wait(SEND_S)
-        self._exit_process()
+        with parts.lock:  # nothing else starts
+            self._run_thread.return_calls()
+            parts.load.is_late = True
+            parts.reports.status()
+            parts.original_answers.await_writes(parts.config.kvs.timeout_s)
+            logger.warning("executor %s ends to stop function %s", parts.place, function)
+            parts.stopping.wait(SEND_S)
+            self._exit_process()
 
 
 def _too_long(limit_s: float) -> str:

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from ray_sched.kvs.vector_clock import VectorClock
-from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import shared_pb2
 
 
 class Dependencies:
-    """`triggers` bring what the previous functions have read, and where it is cached."""
+    """`versions` are those that the functions before have read."""
 
-    def __init__(self, triggers: Iterable[cb.DagTrigger] = ()) -> None:
+    def __init__(self, versions: Iterable[shared_pb2.KeyVersion] = ()) -> None:
         self._clocks: dict[str, VectorClock] = {}
-        self._triggers = tuple(triggers)
-        for trigger in self._triggers:
-            for version in trigger.dependencies:
-                self.read(version.key, version.vector_clock)
+        for version in versions:
+            self.read(version.key, version.vector_clock)
 
     def read(self, key: str, clock: Mapping[str, int]) -> None:
         """Note that this version of a key was read. Versions without a clock are not causal, and are
@@ -25,13 +23,11 @@ class Dependencies:
             seen = VectorClock(clock)
             self._clocks[key] = seen.merge(self._clocks.get(key, seen))
 
-    def add_to(self, trigger: cb.DagTrigger) -> None:
-        """Pass the dependencies on to the next function."""
-        for key, clock in self._clocks.items():
-            trigger.dependencies.add(key=key, vector_clock=dict(clock))
-        for earlier in self._triggers:
-            for address, versions in earlier.version_locations.items():
-                trigger.version_locations[address].keys.extend(versions.keys)
+    def versions(self) -> list[shared_pb2.KeyVersion]:
+        """Return the dependencies for the next function."""
+        return [
+            shared_pb2.KeyVersion(key=key, vector_clock=dict(clock)) for key, clock in self._clocks.items()
+        ]
 
     def of_write(self, key: str, writer: str) -> tuple[VectorClock, dict[str, VectorClock]]:
         """Return the clock for a write, and the versions of other keys that it depends on.

@@ -58,8 +58,8 @@ class UserLibrary:
         self._send = send
         self._inbox = inbox
         self._receive = receive
-        self.completed: Callable[[Any], Any] = lambda result: result
-        """Returns the items of a generator, and the result of a coroutine. For the functions of DAGs."""
+        self.completed = True
+        """Generators and async functions look for this attribute: original executors cannot run them."""
 
     def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
         """Return the value of a key, or None. For a list of keys, return a dictionary.

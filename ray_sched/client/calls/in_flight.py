@@ -1,0 +1,392 @@
+"""The calls that a client has sent: from the scheduler's reply to the result in the future.
+
+The scheduler owns a call once it has accepted it. A client sends a call again only if it was not accepted, or
+could not run because the group was started anew and lacks its function.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, claim
+from ray_sched.client.calls.answer_stream import AnswerStream
+from ray_sched.client.calls.arguments import without_files
+from ray_sched.client.calls.batches import Batches
+from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.printed_lines import PrintedLines
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.calls.stored_results import StoredResults, may_retry
+from ray_sched.client.future import Future
+from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.owner import pause_s
+from ray_sched.errors import (
+    BadMessageError,
+    FunctionNotFoundError,
+    KeyMissingError,
+    NoSuchDagError,
+    NotRunningError,
+    QueueFullError,
+    RaySchedError,
+    TimedOutError,
+)
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import error_in
+from ray_sched.wire import answer_forms, ports
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import RETRY_AFTER_MS, parse
+from ray_sched.wire.message_types import ANSWERS, CANCELLATION, LOOKUP
+
+MAX_NAMES: Final = 10_000
+"""Ids in one request."""
+LOOKUP_S: Final = 5.0
+_ANSWERS: Final = ANSWERS.decode()
+
+Result = bytes | Lattice
+
+
+class InFlight:
+    """Thread-safe. `caller` is the client's id; empty if the scheduler is an original one."""
+
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, caller: str, large_values: LargeValues
+    ) -> None:
+        self.unfinished: dict[Future[Any], OpenCall] = {}
+        """All calls that this client has made, also those that wait here."""
+        self.sent: dict[str, OpenCall] = {}
+        """By id, or by the name with which they were looked up."""
+        self.renewals = Renewals()
+        self.batches = Batches(connection, self._on_refused)
+        self.answers = AnswerStream(connection, caller, self.sent, self._resume_all, self._fail_all)
+        self.stored = StoredResults(connection, kvs)
+        self._connection = connection
+        self._caller = caller
+        self._large_values = large_values
+        connection.on_result = self._on_message
+
+    # --- sending ---
+
+    def send(self, call: OpenCall) -> None:
+        """Send a call, unless it was cancelled. Raises NotRunningError."""
+        future = call.future
+        if future not in self.unfinished:
+            return
+        call.sent_at, call.is_accepted = time.monotonic(), False
+        self.sent[future.id] = call
+        try:
+            if self._caller:
+                self.batches.add(call, len(self.sent))
+            else:
+                self._send_original(call)
+            self.answers.on_sent(call.sent_at)
+        except BaseException:
+            self.sent.pop(future.id, None)
+            raise
+
+    def _send_original(self, call: OpenCall) -> None:
+        header, future = header_of(call.header), call.future
+        convert = original_messages.dag_call if header.is_dag else original_messages.function_call
+        port, key = ports.DAG_CALL if header.is_dag else ports.FUNCTION_CALL, future.key or future.id
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, RaySchedError) or not parse(cb.GenericResponse, reply[0]).success:
+                self._on_refused(call, reply)
+            else:
+                call.is_accepted = True
+                self._wait_for_key(call, key)
+
+        body = convert(header, key, call.arguments)
+        self._connection.send_request(port, [body], f"call {future.what}", call.timeout_s, on_reply)
+
+    def _send_later(self, call: OpenCall, delay_s: float, *, is_new: bool = False) -> None:
+        """Send a call again. If it `is_new`, the scheduler has ended it before, and it needs another id."""
+        future = call.future
+        self.sent.pop(future.id, None)
+        call.is_accepted = False
+        if is_new:
+            first, _, count = future.id.partition(".")
+            id = f"{first}.{int(count or 0) + 1}"
+            future.id, future.key = id, id if future.key == future.id else future.key
+            call.header += pb.CallHeader(repetition=call.failures).SerializeToString()
+
+        def send() -> None:
+            try:
+                self.send(call)
+            except RaySchedError as error:
+                self.fail(call, error)
+
+        self._connection.call_later(delay_s, send)
+
+    def _renew(self, call: OpenCall, *, is_new: bool) -> bool:
+        """Register the call's function or DAG again, and then send the call. Return False if that is not
+        possible."""
+        register = call.register or (call.header and self.renewals.by_name.get(header_of(call.header).name))
+        if not register or call.is_renewed:
+            return False
+        call.is_renewed = True
+        self.sent.pop(call.future.id, None)
+        self.renewals.begin(call.sent_at)
+
+        def renew() -> None:
+            try:
+                register()
+            except Exception as error:  # for example, the function refers to what cannot be pickled by now
+                self.fail(call, error)
+            else:
+                self._send_later(call, 0.0, is_new=is_new)
+
+        # This thread receives the replies to the registration.
+        threading.Thread(target=renew, name="renew", daemon=True).start()
+        return True
+
+    def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """The scheduler has refused a call, or has not replied."""
+        is_late = isinstance(reply, TimedOutError) and (
+            call.is_accepted or time.monotonic() < call.sent_at + call.timeout_s
+        )
+        if (
+            self.sent.get(call.future.id) is not call or is_late
+        ):  # it was found, or sent again, after a restart
+            return
+        try:
+            response_in(reply, f"call {call.future.what}")
+        except RaySchedError as error:
+            if isinstance(error, QueueFullError) and call.waits_for_room:
+                self._send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
+            elif not (isinstance(error, NoSuchDagError) and self._renew(call, is_new=False)):
+                self.fail(call, error)
+
+    def replace_files(
+        self, call: OpenCall, on_refused: Callable[[list[bytes] | RaySchedError], None]
+    ) -> None:
+        """Give the scheduler arguments for a call that need no files. Raises RaySchedError, OSError."""
+        if call.has_files:
+            call.arguments, call.has_files = without_files(header_of(call.header), call.arguments), False
+        self.batches.replace_arguments(call, on_refused)
+
+    # --- asking the scheduler ---
+
+    def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
+        """Let the scheduler cancel calls; return whether one of them was waiting.
+
+        A thread that must not wait gets True. Raises TimedOutError, NotRunningError.
+        """
+        if not self._caller:
+            raise BadMessageError("an original scheduler cannot cancel calls")
+        self.batches.send()
+        parts, what = (
+            [pb.Cancellation(ids=ids, scope=scope).SerializeToString(), CANCELLATION],
+            f"cancel call {ids[0]}",
+        )
+        if self._connection.is_in_callback() or asyncio._get_running_loop() is not None:
+            self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
+            return True
+        raw, *_ = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        return parse(cb.GenericResponse, raw).success
+
+    def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
+        """Return the state of a call in the scheduler's table, by its id or key; "" if it is not there.
+
+        With `watch`, its result is sent to this client. Raises TimedOutError, NotRunningError.
+        """
+        if not self._caller:
+            return ""
+        self.batches.send()
+        parts, what = self._lookup([name], watch), f"find call {name!r}"
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
+        if any(reply[1:]):
+            response_in(reply, what)
+        return parse(pb.CallStates, reply[0]).states.get(name, "")
+
+    def _lookup(self, names: Sequence[str], watch: bool, resumes: bool = False) -> list[bytes]:
+        caller, reply_to = (self._caller, self._connection.reply_to) if watch else ("", "")
+        return [
+            pb.Lookup(names=names, caller=caller, reply_to=reply_to, resumes=resumes).SerializeToString(),
+            LOOKUP,
+        ]
+
+    def _resume_all(self) -> None:
+        """The scheduler has restarted, or has given up answers: ask it again for the results of all calls."""
+        self.batches.send()
+        names = [*self.sent]
+        for start in range(0, len(names), MAX_NAMES):
+            self._resume(names[start : start + MAX_NAMES])
+
+    def _resume(self, names: Sequence[str]) -> None:
+        # Those that are not accepted yet may be on their way behind this request.
+        calls = {
+            name: (call, call.is_accepted, call.sent_at) for name in names if (call := self.sent.get(name))
+        }
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, RaySchedError) or any(reply[1:]):
+                self._connection.call_later(1.0, partial(self._resume, [*calls]))
+                return
+            states = parse(pb.CallStates, reply[0]).states
+            for name, (call, was_accepted, sent_at) in calls.items():
+                if self.sent.get(name) is not call or call.sent_at != sent_at:
+                    continue
+                if name in states:
+                    call.is_accepted = True
+                elif call.header and (call.options.key is not None or not was_accepted):
+                    self._send_again(call)
+                else:
+                    self._finish(call, partial(self._kept, name, call))
+
+        with contextlib.suppress(NotRunningError):
+            if calls:
+                parts = self._lookup([*calls], True, True)
+                self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", LOOKUP_S, on_reply)
+
+    def _send_again(self, call: OpenCall) -> None:
+        """Send a call now that the scheduler may have: it accepts an id, and a key, only once."""
+        try:
+            self.send(call)
+            self.batches.send()  # before any confirmation, after which it would forget the id
+        except RaySchedError as error:
+            self.fail(call, error)
+
+    def _kept(self, name: str, call: OpenCall) -> Lattice:
+        """Return the result of a call that the scheduler does not know."""
+        if (result := self.stored.kept(call.future.key or name)) is not None:
+            return result
+        if not call.header:
+            raise not_found(name)
+        raise NotRunningError(
+            f"the scheduler no longer knows this call of {call.future.what}, which may have run: the group "
+            "was started anew, or this program was out of reach for too long"
+        )
+
+    # --- results ---
+
+    def _on_message(self, kind: str, body: bytes) -> None:
+        if kind != _ANSWERS or (answers := self.answers.take(body)) is None:
+            return
+        sent = self.sent
+        for each in answers.progress:
+            if (call := sent.get(each.id)) is not None:
+                self._on_progress(call, each.progress)
+        for id, answer in zip(answers.ids, answers.values, strict=True):
+            if (call := sent.get(id)) is None:
+                continue
+            try:
+                if (
+                    call.held is None
+                    and len(answer) < LARGE_BYTES
+                    and answer_forms.is_result(answer)
+                    and not _may_be_error(answer)
+                ):
+                    self._finish(call, answer)
+                else:
+                    self._on_answer(call, answer)
+            except (RaySchedError, OSError) as error:
+                self.fail(call, error)
+        self.answers.on_taken()
+
+    def _on_progress(self, call: OpenCall, progress: cb.Progress) -> None:
+        if progress.HasField("item"):
+            if call.items is not None:
+                call.items.add(progress)
+        elif call.context is not None:
+            call.printed = call.printed or {}
+            call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
+
+    def _on_answer(self, call: OpenCall, answer: bytes) -> None:
+        call.is_accepted = True
+        if answer_forms.is_result(answer):
+            if len(answer) >= LARGE_BYTES:  # the next one can come as a file
+                self._large_values.serve()
+            self.deliver(call, answer)
+        elif answer_forms.is_in_file(answer):
+            value = parse(cb.Value, answer)
+            value.shared = claim(value.shared)
+            call.future.file = OwnFile(value.shared)
+            self.deliver(call, value.SerializeToString())
+        elif answer == answer_forms.RESEND:
+            self._large_values.use_messages()
+            self.replace_files(call, partial(self._on_not_replaced, call))
+        elif (place := answer_forms.at_key(answer)).is_there:
+            self._finish(call, partial(self.stored.read, place.key))
+        else:
+            self._wait_for_key(call, place.key)
+
+    def _on_not_replaced(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        try:
+            response_in(reply, f"call {call.future.what}")
+        except RaySchedError as error:
+            self.fail(call, error)
+            with contextlib.suppress(RaySchedError):
+                self.cancel([call.future.id], pb.Cancellation.WAITING, call.timeout_s)
+
+    def _wait_for_key(self, call: OpenCall, key: str) -> None:
+        id = call.future.id
+
+        def deliver(result: Lattice | RaySchedError) -> None:
+            if self.sent.get(id) is call:
+                self.fail(call, result) if isinstance(result, RaySchedError) else self.deliver(call, result)
+
+        self.stored.wait_for(key, lambda: self.sent.get(id) is call, deliver)
+
+    def deliver(self, call: OpenCall, result: Result) -> None:
+        """End a call with a result, unless that says that it has to be made again."""
+        if (held := call.held) is not None:
+            held.append(result)
+            return
+        with contextlib.suppress(BadMessageError):
+            raw = result if isinstance(result, bytes) else payload_of(result)
+            value = parse(cb.Value, raw if _may_be_error(raw) else b"")
+            refused = error_in(value)
+            if isinstance(refused, FunctionNotFoundError) and self._renew(call, is_new=True):
+                return
+            has_own_key = call.future.key not in (None, call.future.id)  # it would keep this error
+            if (
+                refused
+                and not isinstance(result, bytes)
+                and not has_own_key
+                and may_retry(call, value, refused)
+            ):
+                call.failures += 1
+                self._send_later(call, pause_s(call.failures, random), is_new=True)
+                return
+        self._finish(call, result)
+
+    def _finish(self, call: OpenCall, result: Result | Callable[[], Lattice]) -> None:
+        if self.remove(call):
+            call.future.set_result(result)
+
+    def fail(self, call: OpenCall, error: BaseException) -> None:
+        if self.remove(call):
+            call.future.set_exception(error)
+
+    def remove(self, call: OpenCall) -> bool:
+        """Forget a call. Returns whether it was open: then the caller has to end its future."""
+        was_sent = self.sent.pop(call.future.id, None) is not None
+        return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.header)
+
+    def _fail_all(self, reason: str) -> None:
+        for call in [*self.sent.values()]:
+            self.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
+
+
+def _may_be_error(result: bytes) -> bool:
+    return result.find(b"ERROR", 0, 64) >= 0
+
+
+def not_found(name: str) -> KeyMissingError:
+    return KeyMissingError(
+        f"no call {name!r} waits or runs, and no result of it is kept. Results are kept if the function ran "
+        "for a second or longer, or if the call has the option `key` or `detached`"
+    )

@@ -1,0 +1,87 @@
+"""Results that a client reads from the key-value store.
+
+Kept results are there after they have left the scheduler's table. And original executors, or any executors
+behind an original scheduler, store a result without telling anybody. Since no scheduler sees their errors,
+the client repeats such calls itself.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.transport.connection import Connection
+from ray_sched.core.calls.destination import ONCE, RESULTS
+from ray_sched.errors import ExecutionError, KvsError, RefusedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.runtime.remote_errors import error_of
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.answer_forms import stored_key
+
+STORE_WAIT_S: Final = 1.0
+"""Our key-value store answers when there is a result, or after this time."""
+FIRST_POLL_S: Final = 0.0005
+"""An Anna answers at once, so the key is read again after this time, which grows to `LONGEST_POLL_S`."""
+LONGEST_POLL_S: Final = 0.02
+
+
+class StoredResults:
+    def __init__(self, connection: Connection, kvs: KvsClient) -> None:
+        self._connection = connection
+        self._kvs = kvs
+
+    def read(self, key: str) -> Lattice:
+        """Raises KvsError, TimedOutError."""
+        lattice = self._kvs.get(key)
+        if lattice is None:
+            raise KvsError(f"the result was stored at key {key!r}, which is no longer there")
+        return lattice
+
+    def kept(self, name: str) -> Lattice | None:
+        """Return the kept result of a call by its id or key. Raises KvsError, TimedOutError."""
+        places = [RESULTS + name, ONCE + name, name]
+        found = self._kvs.get_many(places)
+        lattice = next((found[place] for place in places if found[place] is not None), None)
+        link = stored_key(lattice.value) if isinstance(lattice, LWW) else ""
+        return self._kvs.get(link) if link else lattice
+
+    def wait_for(
+        self,
+        key: str,
+        is_wanted: Callable[[], bool],
+        deliver: Callable[[Lattice | KvsError], None],
+        pause_s: float = FIRST_POLL_S,
+    ) -> None:
+        """Deliver the value of a key as soon as it has one, for as long as it is wanted."""
+        sent_at = time.monotonic()
+
+        def on_read(read: concurrent.futures.Future[Lattice | None]) -> None:
+            result = None if read.exception() else read.result()
+            if result is not None:
+                deliver(result)
+            elif read.exception() is None and time.monotonic() - sent_at >= LONGEST_POLL_S:
+                self.wait_for(key, is_wanted, deliver)  # our store, which has waited itself
+            else:
+                again = partial(self.wait_for, key, is_wanted, deliver, min(1.5 * pause_s, LONGEST_POLL_S))
+                self._connection.call_later(pause_s, again)
+
+        try:
+            if is_wanted():
+                self._kvs.get_future(key, STORE_WAIT_S).add_done_callback(on_read)
+        except KvsError as error:  # its client is closed or overloaded
+            deliver(error)
+
+
+def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
+    """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
+    cause = value.error.cause
+    if call.failures >= call.options.retries or not isinstance(refused, ExecutionError):
+        return False
+    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY):
+        return cause == cb.RemoteError.EXECUTOR_DIED
+    return isinstance(error_of(value, refused, call.future.what, ""), call.options.retry_on)

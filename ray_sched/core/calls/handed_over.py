@@ -1,0 +1,83 @@
+"""The calls that were handed over to original executors.
+
+These store the result, or send it to the caller, and never say so. So such a call stays SENT until a
+time-out. If one of its executors ends before that, an error is stored for it, which gives way to a result.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.results import Results
+from ray_sched.core.placement.executor import Address
+from ray_sched.serialization.values import failure
+from ray_sched.wire import cloudburst_pb2 as cb
+
+MAX_CALLS: Final = 100_000
+"""With more, the oldest ones count as ended."""
+LAST_SENDS_S: Final = 5.0
+"""A killed Ingress may not have sent what it handed over in its last seconds."""
+EXECUTOR_ENDED: Final = "the executor ended before this call was done"
+INGRESS_ENDED: Final = "the scheduler ended before this call was done; the call may have run"
+
+
+class HandedOver:
+    def __init__(self, results: Results, effects: Effects, timeout_s: float) -> None:
+        self._results = results
+        self._effects = effects
+        self._timeout_s = timeout_s
+        self._calls: OrderedDict[Call, float] = OrderedDict()
+        """With the times at which they were sent."""
+
+    def add(self, call: Call, now: float) -> None:
+        self._calls[call] = now
+        call.holds += 1
+        if call.header.key:
+            self._results.keys.on_ended(call)
+        self._results.hand_over(call, now)
+
+    def take_back(self, call: Call) -> bool:
+        """A call has come back as its continuation. Returns False if it is not one of these."""
+        if self._calls.pop(call, None) is None:
+            return False
+        call.holds -= 1
+        return True
+
+    def on_executor_ended(self, address: Address, now: float) -> None:
+        self._fail(lambda call: address in call.detail[0], EXECUTOR_ENDED, now)
+
+    def expire(self, now: float, is_silent: Callable[[Address], bool]) -> None:
+        """Forget old calls. Those of silent executors wait for `on_executor_ended`."""
+        calls, ended = self._calls, []
+        for _ in range(len(calls)):
+            call, at = next(iter(calls.items()))
+            if len(calls) <= MAX_CALLS and (
+                now - at < self._timeout_s or any(map(is_silent, call.detail[0]))
+            ):
+                break
+            ended.append(calls.popitem(last=False)[0])
+        self._results.release(ended, now)
+
+    def restore(self, calls: Sequence[Call], now: float) -> None:
+        """Go on with the calls that an earlier process has handed over."""
+        for call in sorted(calls, key=lambda call: call.events[1]):
+            self.add(call, min(now, call.events[1]))
+        last = max(self._calls.values(), default=0.0)
+        # A continuation may have come back to that process.
+        self._fail(
+            lambda call: call.header.is_continued or self._calls[call] >= last - LAST_SENDS_S,
+            INGRESS_ENDED,
+            now,
+        )
+
+    def _fail(self, is_lost: Callable[[Call], bool], reason: str, now: float) -> None:
+        error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
+        lost = [*filter(is_lost, self._calls)]
+        for call in lost:
+            del self._calls[call]
+            self._effects.fallbacks.append((call.header.destination(call.id), error))
+        self._results.release(lost, now)

@@ -1,0 +1,80 @@
+"""Which call has a key: calls with the same function and key run once, and share the result.
+
+A key belongs to its call while that is open, and for an hour from its acceptance. It is free again at once if
+the call was cancelled or could not run. Keys are an index of the table, so they outlive the Ingress.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.errors import BadMessageError, QueueFullError
+
+REMEMBERED_S: Final = 3600.0
+MAX_REMEMBERED: Final = 1_000_000
+
+
+class CallKeys:
+    """Each call in here has one hold for it."""
+
+    def __init__(self) -> None:
+        self._calls: dict[tuple[str, str], Call] = {}
+        """By what the function does, and the key."""
+        self.latest: dict[str, Call] = {}
+        """By the key alone."""
+        self._ended: OrderedDict[Call, None] = OrderedDict()
+
+    def holder(self, header: Header) -> Call | None:
+        """Return the call that has a header's key.
+
+        Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys.
+        """
+        call = self._calls.get(_identity(header))
+        if call is None and len(self._calls) >= MAX_REMEMBERED:
+            raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
+        if call is not None and call.header.fields.arguments_hash != header.fields.arguments_hash:
+            raise BadMessageError(
+                f"a call of {header.name!r} with the key {header.key!r} had other arguments: use another key"
+            )
+        return call
+
+    def add(self, call: Call) -> list[Call]:
+        """Give a call its key. Return the call that had it before, if there is one."""
+        before = self._calls.get(_identity(call.header))
+        freed = [] if before is None else self.remove(before)
+        self._calls[_identity(call.header)] = self.latest[call.header.key] = call
+        call.holds += 1
+        return freed
+
+    def has(self, call: Call) -> bool:
+        return self._calls.get(_identity(call.header)) is call
+
+    def on_ended(self, call: Call) -> None:
+        if self.has(call):
+            self._ended[call] = None
+
+    def remove(self, call: Call) -> list[Call]:
+        """Free a call's key. Return the call if it had one."""
+        if not self.has(call):
+            return []
+        del self._calls[_identity(call.header)]
+        self._ended.pop(call, None)
+        if self.latest.get(call.header.key) is call:
+            del self.latest[call.header.key]
+        return [call]
+
+    def expire(self, now: float) -> list[Call]:
+        """Free the keys whose time is over, in the order in which their calls ended, and return the calls."""
+        expired: list[Call] = []
+        while self._ended and (call := next(iter(self._ended))).came_at < now - REMEMBERED_S:
+            expired += self.remove(call)
+        return expired
+
+
+def _identity(header: Header) -> tuple[str, str]:
+    if fingerprint := header.fields.fingerprint:
+        return f"{header.name.partition(GENERATED_MARK)[0]}{GENERATED_MARK}{fingerprint}", header.key
+    return header.name, header.key

@@ -1,0 +1,214 @@
+"""Converts between calls and the messages of the original protocol.
+
+Original clients, and clients of 0.2, send a `FunctionCall` or a `DagCall`. Original schedulers take these
+from our client. Original executors take a `FunctionCall`, or the schedules and triggers of a DAG.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from struct import Struct
+from typing import Any, Final
+
+from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header, header_of
+from ray_sched.core.calls.effects import Sends
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import FIXED_64, delimited
+
+CALL, SCHEDULE, TRIGGER = "call", "schedule", "trigger"
+"""The ports of an executor that get calls, by their names in `Layout`."""
+MAX_CALL_BYTES = 2**30
+"""Limit for all schedules of one call. Each of them contains all arguments."""
+
+_ID: Final = cb.DagSchedule.ID_FIELD_NUMBER
+"""Also the number of a trigger's id."""
+_START_TIME: Final = Struct("<Bd").pack
+_START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
+
+OriginalCall = cb.FunctionCall | cb.DagCall
+
+# --- from the original protocol ---
+
+
+def split(call: OriginalCall, body: bytes = b"") -> tuple[Header, bytes]:
+    """Return the header and the arguments of a call, and leave neither arguments nor an id in it.
+
+    `body` is the serialized call, if the caller has it.
+    """
+    is_dag = isinstance(call, cb.DagCall)
+    given: Mapping[str, cb.Arguments]
+    if isinstance(call, cb.DagCall):
+        arguments, given = body or call.SerializeToString(), call.function_args
+    else:
+        arguments, given = call.arguments.SerializeToString(), {"": call.arguments}
+    extra = _about(given, call) if call.reply_to or call.once else b""
+    call.ClearField("function_args" if is_dag else "arguments")  # type: ignore[arg-type]
+    call.id = ""
+    rest = call.SerializeToString()
+    convert = _cached_header if len(rest) <= MAX_CACHED_BYTES else _header
+    return convert(is_dag, rest, extra), arguments
+
+
+def _about(given: Mapping[str, cb.Arguments], call: OriginalCall) -> bytes:
+    """Return the fields of a header that a client of 0.2 has put into the arguments."""
+    return pb.CallHeader(
+        origin=next((each.origin for each in given.values()), ""),
+        has_files=any(value.shared for each in given.values() for value in each.values),
+        arguments_hash=hash_of(given, bool(call.meaning)) if call.once else b"",
+    ).SerializeToString()
+
+
+def hash_of(given: Mapping[str, cb.Arguments], has_fingerprint: bool) -> bytes:
+    """Return `CallHeader.arguments_hash` for the arguments of each function."""
+    hashes = sorted(
+        # With a fingerprint, the names of the functions have hashes that depend on line numbers.
+        (
+            name.partition(GENERATED_MARK)[0] if has_fingerprint else name,
+            each.hash or hashlib.sha256(each.SerializeToString(deterministic=True)).digest(),
+        )
+        for name, each in given.items()
+    )
+    return hashlib.sha256(repr(hashes).encode()).digest()
+
+
+def _header(is_dag: bool, rest: bytes, extra: bytes) -> Header:
+    call: Any = (cb.DagCall if is_dag else cb.FunctionCall).FromString(rest)
+    header = pb.CallHeader(
+        name=call.name, is_dag=is_dag, consistency=call.consistency, depth=call.depth, reply_to=call.reply_to,
+        as_json=call.as_json, prints=call.prints, traceparent=call.traceparent, fingerprint=call.meaning,
+        repetition=call.attempt,
+        options=pb.CallOptions(priority=call.priority, time_limit_ms=call.time_limit_ms, key=call.once),
+    )  # fmt: skip
+    if is_dag:
+        _set_destination(header, call)
+    else:
+        header.result_key, header.function, header.stream = call.response_key, call.function, call.stream
+        header.options.kind, header.request_id = call.kind, call.request_id
+        header.locations.extend(call.locations if call.source_hint == cb.STORAGE else ())
+    return Header(header.SerializeToString() + extra)
+
+
+_cached_header: Final = lru_cache(maxsize=1024)(_header)
+
+
+def _set_destination(header: pb.CallHeader, call: cb.DagCall) -> None:
+    header.response_address, header.result_key = call.response_address, call.output_key
+    header.client_id, header.consistency, header.reply_to = call.client_id, call.consistency, call.reply_to
+    header.ClearField("continuation")
+    if call.HasField("continuation"):
+        header.continuation.CopyFrom(call.continuation)
+
+
+def continued(
+    before: Header | None, continuation: cb.Continuation, result: cb.Value, plan: Plan | None
+) -> tuple[Header, bytes]:
+    """Return the header and the arguments of the DAG call that follows another one.
+
+    The result is a further argument of its first functions. `before` is the header of the other call, if this
+    scheduler has it.
+    """
+    call = cb.DagCall()
+    call.CopyFrom(continuation.call)
+    call.name = continuation.name
+    for position, _ in plan.sources if plan else ():
+        assert plan is not None
+        call.function_args[plan.names[position]].values.append(result)
+    if before is None:
+        return split(call)
+    header = pb.CallHeader.FromString(before.raw)
+    header.name = call.name
+    _set_destination(header, call)
+    return header_of(header.SerializeToString()), cb.DagCall(
+        function_args=call.function_args
+    ).SerializeToString()
+
+
+# --- to the original protocol ---
+
+
+def function_call(header: Header, key: str, arguments: bytes) -> bytes:
+    """Return a `FunctionCall` whose result is stored at this key."""
+    return b"".join(
+        (
+            _call_fields(header),
+            delimited(cb.FunctionCall.ARGUMENTS_FIELD_NUMBER, arguments) if arguments else b"",
+            delimited(cb.FunctionCall.RESPONSE_KEY_FIELD_NUMBER, key.encode()),
+        )
+    )
+
+
+@lru_cache(maxsize=256)
+def _call_fields(header: Header) -> bytes:
+    fields = header.fields
+    return cb.FunctionCall(
+        name=fields.name, request_id=fields.request_id, consistency=fields.consistency, depth=fields.depth,
+        locations=fields.locations, source_hint=cb.STORAGE if fields.locations else cb.CLIENT,
+    ).SerializeToString()  # fmt: skip
+
+
+def dag_call(header: Header, key: str, arguments: bytes) -> bytes:
+    """Return a `DagCall` whose result is stored at this key, also that of its continuations."""
+    fields = header.fields
+    call = first = cb.DagCall(
+        name=fields.name, consistency=fields.consistency, client_id=fields.client_id, depth=fields.depth,
+        output_key=key, continuation=fields.continuation if header.is_continued else None,
+    )  # fmt: skip
+    while call.continuation.name:
+        call = call.continuation.call
+        call.output_key = key
+    return arguments + first.SerializeToString()
+
+
+def schedules(
+    plan: Plan, header: Header, id: str, given: Mapping[str, cb.Arguments], picked: Sequence[Executor],
+    unix_s: float,
+) -> Sends:  # fmt: skip
+    """Return a schedule for each function of a DAG call, and the first triggers. Raises BadMessageError."""
+    fields = [delimited(_ID, id.encode()), _START_TIME(_START_TIME_TAG, unix_s), _schedule_fields(header)]
+    if header.is_kept and not header.to.key:
+        fields.append(delimited(cb.DagSchedule.OUTPUT_KEY_FIELD_NUMBER, header.key_of(id).encode()))
+    for function, executor in zip(plan.functions, picked, strict=True):
+        fields.append(_location(function.name, executor.address))
+        if function.name in given:
+            entry = function.key + delimited(2, given[function.name].SerializeToString())
+            fields.append(delimited(cb.DagSchedule.ARGUMENTS_FIELD_NUMBER, entry))
+    common = b"".join(fields)
+    if len(common) * len(picked) > MAX_CALL_BYTES:
+        raise BadMessageError(
+            f"a call with {len(common)} bytes, sent to {len(picked)} functions each, is too large: "
+            f"the limit is {MAX_CALL_BYTES} in all; put large arguments into the key-value store"
+        )
+    sends = [
+        (executor, SCHEDULE, each + common) for executor, each in zip(picked, plan.schedules, strict=True)
+    ]
+    return sends + [(picked[position], TRIGGER, trigger + fields[0]) for position, trigger in plan.sources]
+
+
+@lru_cache(maxsize=256)
+def _schedule_fields(header: Header) -> bytes:
+    """Schedules of the original Cloudburst always have the field `continuation`."""
+    fields = header.fields
+    schedule = cb.DagSchedule(
+        consistency=fields.consistency,
+        response_address=fields.response_address,
+        output_key=fields.result_key,
+        client_id=fields.client_id,
+        depth=fields.depth,
+    )
+    continuation = delimited(
+        cb.DagSchedule.CONTINUATION_FIELD_NUMBER, fields.continuation.SerializeToString()
+    )
+    return schedule.SerializeToString() + continuation
+
+
+@lru_cache(maxsize=50_000)
+def _location(function: str, address: Address) -> bytes:
+    entry = delimited(1, function.encode()) + delimited(2, "{}:{}".format(*address).encode())
+    return delimited(cb.DagSchedule.LOCATIONS_FIELD_NUMBER, entry)

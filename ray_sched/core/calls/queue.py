@@ -1,0 +1,184 @@
+"""Which waiting call is next?
+
+1. The deepest nested calls come first, because functions wait for their results.
+2. Among these, the highest priority comes first. But every eighth call is the oldest one of a lower priority.
+3. Clients take turns, and so do the functions and DAGs of each client. So many calls of one do not hold up
+   others.
+
+Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
+which only ours take from a queue. If both can go on, the one with the deepest call is next, then the one with
+the oldest (`dispatch.py`).
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from ray_sched.core.calls.call import Call, CallerId
+
+LOW_PRIORITY_TURN: Final = 8
+MAX_TAKEN_BYTES: Final = 1 << 20
+"""Calls with so many bytes are not joined by a further one."""
+
+Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
+"""The calls by client, and by function or DAG. The first entry is next."""
+
+
+class CallQueue:
+    """The waiting calls that the same executors can run.
+
+    A call that was removed may stay in its deque, but not as the first one.
+    """
+
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
+        self._calls: dict[int, dict[int, Turns]] = {}
+        """By depth and priority."""
+        self.deepest = -1
+        """The depth of the deepest call; -1 if the queue is empty."""
+        self._taken = 0
+
+    def __iter__(self) -> Iterator[Call]:
+        for priorities in self._calls.values():
+            for turns in priorities.values():
+                for functions in turns.values():
+                    for calls in functions.values():
+                        yield from (call for call in calls if call.queue is self)
+
+    def add(self, calls: Sequence[Call], first: bool) -> None:
+        header = calls[0].header
+        self.deepest = max(self.deepest, header.depth)
+        turns = self._calls.setdefault(header.depth, {}).get(header.priority)
+        if turns is None:
+            turns = self._calls[header.depth][header.priority] = OrderedDict()
+        if (functions := turns.get(calls[0].turn)) is None:
+            functions = turns[calls[0].turn] = OrderedDict()
+        if (others := functions.get(header.name)) is None:
+            functions[header.name] = deque(calls)
+        elif first:
+            others.extendleft(reversed(calls))
+        else:
+            others.extend(calls)
+        for call in calls:
+            call.queue = self
+
+    def first(self) -> Call:
+        """Return the call whose turn it is. Raises KeyError if the queue is empty."""
+        priorities = self._calls[self.deepest]
+        if len(priorities) == 1:
+            return _first_in(*priorities.values())
+        highest = max(priorities)
+        if (self._taken + 1) % LOW_PRIORITY_TURN:
+            return _first_in(priorities[highest])
+        return min(
+            (_first_in(turns) for p, turns in priorities.items() if p != highest), key=lambda c: c.came_at
+        )
+
+    def first_of(self, is_wanted: Callable[[Call], bool]) -> Call | None:
+        """Return the first wanted one among the next calls of the clients."""
+        if self.deepest < 0:
+            return None
+        if is_wanted(call := self.first()):
+            return call
+        for _, turns in sorted(self._calls[self.deepest].items(), reverse=True):
+            for functions in turns.values():
+                if is_wanted(call := next(iter(functions.values()))[0]):
+                    return call
+        return None
+
+    def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
+        """Remove a call, and up to `most` in all with its header if it is the first of its function.
+
+        If it `is_turn`, the other functions and clients come next.
+        """
+        header = call.header
+        priorities = self._calls[header.depth]
+        turns = priorities[header.priority]
+        functions = turns[call.turn]
+        calls = functions[header.name]
+        taken, size, call.queue = [call], len(call.arguments), None
+        while calls and (
+            not calls[0].queue or (len(taken) < most and size < MAX_TAKEN_BYTES and calls[0].header is header)
+        ):
+            if (following := calls.popleft()).queue:
+                following.queue = None
+                taken.append(following)
+                size += len(following.arguments)
+        self._taken += is_turn
+        if not calls:
+            del functions[header.name]
+        elif is_turn:
+            functions.move_to_end(header.name)
+        if not functions:
+            del turns[call.turn]
+        elif is_turn:
+            turns.move_to_end(call.turn)
+        if not turns:
+            del priorities[header.priority]
+            if not priorities:
+                del self._calls[header.depth]
+                self.deepest = max(self._calls, default=-1)
+        return taken
+
+
+def _first_in(turns: Turns) -> Call:
+    functions = turns[next(iter(turns))]
+    return functions[next(iter(functions))][0]
+
+
+class Lane(NamedTuple):
+    """The calls that wait for a kind of executor."""
+
+    any: CallQueue
+    ours: CallQueue
+
+
+class _Lanes(dict[str, Lane]):
+    def __missing__(self, kind: str) -> Lane:
+        return self.setdefault(kind, Lane(CallQueue(kind), CallQueue(kind)))
+
+
+class WaitingCalls:
+    """The calls of all lanes."""
+
+    def __init__(self) -> None:
+        self.lanes = _Lanes()
+        self.count = 0
+        self.number: dict[tuple[bool, str, str], int] = {}
+        """The same by `is_dag`, name and kind."""
+        self.bytes = 0
+        """Of their arguments."""
+
+    def __iter__(self) -> Iterator[Call]:
+        for queue in self.queues:
+            yield from queue
+
+    @property
+    def queues(self) -> list[CallQueue]:
+        return [queue for lane in self.lanes.values() for queue in lane]
+
+    def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
+        """Add calls of one client with one header; `first`: before the others of their function."""
+        queue.add(calls, first)
+        self._count(queue, calls, 1)
+
+    def take(self, queue: CallQueue, call: Call, most: int) -> list[Call]:
+        """Take the call that `first` or `first_of` has returned, and up to `most` in all with its header."""
+        calls = queue.take(call, most, True)
+        self._count(queue, calls, -1)
+        return calls
+
+    def remove(self, call: Call) -> None:
+        """Take a call out of its queue, if it is in one. It must not be added again, unless it was next."""
+        if (queue := call.queue) is not None:
+            self._count(queue, queue.take(call, 1, False), -1)
+
+    def _count(self, queue: CallQueue, calls: Sequence[Call], sign: int) -> None:
+        header, added = calls[0].header, sign * len(calls)
+        self.count += added
+        self.bytes += sign * sum([len(call.arguments) for call in calls])
+        key = header.is_dag, header.name, queue.kind
+        if number := self.number.pop(key, 0) + added:
+            self.number[key] = number

@@ -1,0 +1,190 @@
+"""What becomes of a call that is DONE: who gets its answer, what is stored, and when it leaves the table.
+
+A call stays while anything holds it: a client that has not confirmed the answer, a write to the store, its
+key, or the DAG of which it is a step. So its result is always in the table or in the store.
+
+| the call has | its result is stored at | the caller is answered |
+| --- | --- | --- |
+| a key for the result, or no address | that key, or its id | after the write |
+| the option `key` or `detached` | `ONCE` and its id | at once |
+| run for `LONG_CALL_S` | `RESULTS` and its id | at once |
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import DONE, SENT, Call, Header
+from ray_sched.core.calls.callers import Callers, Recipient
+from ray_sched.core.calls.destination import ONCE, RESULTS
+from ray_sched.core.calls.effects import Effects, Write
+from ray_sched.core.calls.keys import CallKeys
+from ray_sched.core.calls.table import FORGET, STORE, CallTable
+from ray_sched.serialization.values import failure
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+
+SENT_WHOLE_BYTES: Final = 1 << 16
+"""A larger result that is stored for its caller is not sent, too: the caller reads it if it wants it."""
+RESTORED_S: Final = 3600.0
+"""Time that clients have after a restart to ask for results that they had not confirmed."""
+UNCONFIRMED_S: Final = 5.0
+"""Clients of 0.2 confirm nothing. A restarted Ingress repeats the answers that it sent within this time."""
+NOT_KEPT: Final = failure("its result went to the program that made the call, and no copy is kept")
+
+
+class Results:
+    def __init__(self, config: Config, table: CallTable, effects: Effects, first_stream: int) -> None:
+        self._table = table
+        self._effects = effects
+        self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
+        self.callers = Callers(effects, self.release, config.scheduler.max_waiting_bytes, first_stream)
+        self.keys = CallKeys()
+        self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
+        """Further clients that wait for a call, each with its own name for it. They ask again after a
+        restart."""
+        self._unwritten: set[Call] = set()
+        """Calls that are answered when their results are stored."""
+        self._restored: deque[tuple[float, Sequence[Call]]] = deque()
+        self._unconfirmed: deque[tuple[float, Sequence[Call]]] = deque()
+        """Both hold calls until a time."""
+
+    def deliver(self, calls: list[Call], now: float) -> None:
+        """Deliver the results of calls with one header, which have just ended."""
+        header = calls[0].header
+        for call in calls:
+            call.holds += 1
+        is_plain = not (header.is_stored or header.is_kept)
+        for call in calls:
+            if not is_plain or type(call.value) is not bytes:
+                self._store(call, now)
+        if not header.is_stored:
+            self._answer(header, calls, [call.answer for call in calls], now)
+        self.release(calls, now)
+
+    def refuse(self, header: Header, error: bytes) -> None:
+        """Store the error of a call that was not accepted, and whose caller gets no reply."""
+        self._effects.writes.append(Write(header.to.key, 0, error, False, None, _writer(header)))
+
+    def hand_over(self, call: Call, now: float) -> None:
+        """A call has gone to original executors, which store its result. Its callers have to look there."""
+        header = call.header
+        if header.to.reply_to or self._watchers:
+            answer = answer_forms.will_be_at(header.key_of(call.id))
+            if header.to.reply_to:
+                self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now)
+            for to, name in self._watchers.pop(call, ()):
+                self.callers.answer(to, [name], [answer], now)
+
+    def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
+        """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
+        is_own = resumes and to[0] == call.header.caller and name == call.id
+        if call.state == DONE and call not in self._unwritten:
+            self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])
+        elif call.state == SENT and not call.detail[1]:
+            self.callers.answer(to, [name], [answer_forms.will_be_at(call.header.key_of(call.id))], now)
+        elif not is_own:
+            self._watchers.setdefault(call, {})[to, name] = None
+
+    def on_written(self, write: Write, error: str, now: float) -> None:
+        """The store has taken a result, or has refused it for good."""
+        call = write.call
+        assert call is not None
+        stored = answer_forms.stored_at(write.key)
+        if call in self._unwritten:
+            self._unwritten.remove(call)
+            if error:
+                lost = failure(f"its result cannot be stored at the key {write.key!r}: {error}")
+                self._table.transition([call], STORE, now, (pb.Outcome.FAILED, error), [lost])
+            answer = call.answer if len(call.answer) <= SENT_WHOLE_BYTES else stored
+            self._answer(call.header, [call], [answer], now)
+        if not error and call.header.key:
+            self._table.transition([call], STORE, now, call.detail, [stored])
+        self.release([call], now)
+
+    def release(self, calls: Sequence[Call], now: float) -> None:
+        """Take one hold off each call, and forget those that nothing needs any more."""
+        unused = []
+        for call in calls:
+            call.holds -= 1
+            if not call.holds and (call.state == DONE or (call.state == SENT and not call.detail[1])):
+                unused.append(call)
+        if unused:
+            self._table.transition(unused, FORGET, now)
+
+    def expire(self, now: float) -> None:
+        self.callers.expire(now)
+        self.release(self.keys.expire(now), now)
+        for held in self._restored, self._unconfirmed:
+            while held and held[0][0] <= now:
+                self.release(held.popleft()[1], now)
+
+    def restore(self, calls: list[Call], now: float) -> None:
+        """Go on with the calls that an earlier process has ended."""
+        self._hold(self._restored, calls, now + RESTORED_S)
+        for call in calls:
+            header = call.header
+            if call.events[2] == STORE:
+                self._keep_key(call, now)
+            elif header.is_stored or header.is_kept or type(call.value) is not bytes:
+                self._store(call, now)
+            if not header.caller and header.to.reply_to and call not in self._unwritten:
+                self._answer(header, [call], [call.answer], now)
+
+    def _store(self, call: Call, now: float) -> None:
+        header, writes = call.header, self._effects.writes
+        value, lattice_type, stored = (call.value, 0, b"") if type(call.value) is bytes else call.value
+        if header.is_stored or header.is_kept:
+            key = header.key_of(call.id)
+            expires = not header.to.key or key.startswith(ONCE)
+            writes.append(Write(key, lattice_type, stored or value, expires, call, _writer(header)))
+            if header.is_stored:
+                self._unwritten.add(call)
+            if self._keep_key(call, now):
+                writes.append(Write(RESULTS + header.key, 0, answer_forms.stored_at(key), True))
+        elif self._keeps_copies and header.to.reply_to:
+            writes.append(Write(RESULTS + call.id, 0, stored or value, True, call))
+        else:
+            return
+        call.holds += 1
+
+    def _keep_key(self, call: Call, now: float) -> bool:
+        """Return whether an ended call has a key that stays with it."""
+        if not call.header.key:
+            return False
+        if call.detail[0] in (pb.Outcome.CANCELLED, pb.Outcome.NOT_RUN):
+            self.release(self.keys.remove(call), now)
+        self.keys.on_ended(call)
+        return self.keys.has(call)
+
+    def _answer(self, header: Header, calls: list[Call], values: list[bytes], now: float) -> None:
+        to = header.to
+        if to.address:
+            self._effects.to_callers += [(to.address, (value,)) for value in values]
+        elif to.reply_to:
+            self.callers.answer((header.caller, to.reply_to), [call.id for call in calls], values, now, calls)
+            if not header.caller:
+                self._hold(self._unconfirmed, calls, now + UNCONFIRMED_S)
+        for call in calls if self._watchers else ():
+            for recipient, name in self._watchers.pop(call, ()):
+                self.callers.answer(recipient, [name], [_for_others(call)], now, [call])
+
+    def _hold(self, held: deque[tuple[float, Sequence[Call]]], calls: Sequence[Call], until: float) -> None:
+        held.append((until, calls))
+        for call in calls:
+            call.holds += 1
+
+
+def _writer(header: Header) -> str:
+    return header.to.writer if header.is_stored and header.to.causal else ""
+
+
+def _for_others(call: Call) -> bytes:
+    """Return the answer for other programs, which have neither the caller's modules nor its files."""
+    if type(call.value) is not bytes and not call.value[1] and call.value[2]:
+        copy: bytes = call.value[2]
+        return copy
+    return NOT_KEPT if answer_forms.is_in_file(call.answer) else call.answer

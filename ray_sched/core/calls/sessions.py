@@ -1,0 +1,180 @@
+"""The Ingress's session with each of our executors: which calls it has, and whether it is still there.
+
+A session outlives the executor's process, whose successor reports from a file what became of each run, and it
+outlives the Ingress. Each run has a number that is never used again, so a late outcome matches no call.
+
+An executor is gone, and all its calls with it, when
+- Ray reports its death, and no successor reports within `SUCCESSOR_S`,
+- it gives no sign of life for `scheduler.executor_timeout_s`, or
+- another session begins at its address.
+
+A function may keep Python from sending statuses. So the greeting of a new connection, which ZeroMQ sends
+without Python, is a sign of life, too: for `scheduler.silent_call_timeout_s` at most.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.numbering import Incoming
+from ray_sched.core.calls.table import CANCEL
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import MAX_PAUSE_S
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.message_types import CANCELLATION, CREDIT, RUN
+
+SUCCESSOR_S: Final = 4.0
+PROBE_S: Final = 1.0
+"""Time between two probes of a silent executor."""
+NUMBERS_PER_S: Final = 10_000_000
+"""Numbers begin at the Unix time in these units, and so above all that an earlier session or Ingress used."""
+ENDED: Final = "the executor ended while it ran this call"
+SILENT: Final = "the executor that had this call does not answer any more; the call may have run"
+
+Lost = tuple[Address, list[Call], str]
+"""An executor that is gone, its calls, and the reason."""
+
+
+class ExecutorSession:
+    def __init__(self, address: Address, id: int, sent: int, now: float) -> None:
+        self.address = address
+        self.id = id
+        self.calls: dict[int, Call] = {}
+        """Its SENT calls, by the numbers of their runs, in order."""
+        self.cancelled: dict[int, pb.Cancellation.Scope] = {}
+        """The runs among them that have to stop."""
+        self.sent = sent
+        """The number of the latest run."""
+        self.received = 0
+        """The same, of those that the executor has received."""
+        self.reports = Incoming()
+        self.confirmed = 0
+        self.pid = 0
+        self.reported_at = self.alive_at = self.probed_at = now
+        self.gone_at = math.inf
+        """Set while a successor is awaited."""
+
+
+class Sessions:
+    """`unix_offset_s` is the Unix time minus the monotonic time."""
+
+    def __init__(self, config: Config, effects: Effects, unix_offset_s: float) -> None:
+        self.by_address: dict[Address, ExecutorSession] = {}
+        self._timeout_s = config.scheduler.executor_timeout_s
+        self._silent_s = max(config.scheduler.silent_call_timeout_s, self._timeout_s)
+        self._effects = effects
+        self.unix_offset_s = unix_offset_s
+        self._checked_at = math.inf
+
+    def on_status(
+        self, address: Address, status: internal.ThreadStatus, now: float
+    ) -> tuple[ExecutorSession, list[Call]]:
+        """Return the sender's session, and the calls of another one that it replaces."""
+        session, lost = self.by_address.get(address), []
+        if session is None or session.id != status.session:
+            lost = [] if session is None else [*session.calls.values()]
+            session = self._begin(address, status.session, now)
+        if session.pid != (pid := status.pid):
+            session.pid, session.gone_at = pid, math.inf
+            if status.last_run > session.sent:  # the clock was set back
+                session.sent = status.last_run + NUMBERS_PER_S
+            self.send_heartbeat(session)
+        session.received = status.last_run
+        session.reported_at = session.alive_at = now
+        return session, lost
+
+    def on_alive(self, address: Address, now: float) -> None:
+        if (session := self.by_address.get(address)) is not None:
+            session.alive_at = now
+
+    def on_died(self, address: Address, pid: int, now: float) -> None:
+        """Ray reports the end of a process; `pid` is 0 if it is not known which."""
+        session = self.by_address.get(address)
+        if session is not None and (not pid or session.pid in (0, pid)):
+            session.gone_at = min(session.gone_at, now + SUCCESSOR_S)
+
+    def tick(self, now: float) -> Iterator[Lost]:
+        """Send what is due, and end the sessions of executors that are gone."""
+        pause_s, self._checked_at = now - self._checked_at, now
+        for session in [*self.by_address.values()]:
+            if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
+                session.alive_at = min(session.alive_at + pause_s, now)
+                session.gone_at = max(session.gone_at, now + PROBE_S)
+            is_silent = now - session.alive_at > self._timeout_s or now - session.reported_at > self._silent_s
+            if now >= session.gone_at or is_silent:
+                del self.by_address[session.address]
+                yield session.address, [*session.calls.values()], ENDED if now >= session.gone_at else SILENT
+                continue
+            if (
+                session.calls
+                and now - session.alive_at > self._timeout_s / 2
+                and now >= session.probed_at + PROBE_S
+            ):
+                session.probed_at = now
+                self._effects.probes.append(session.address)
+            if session.received < session.sent or session.confirmed < session.reports.seen:
+                self.send_heartbeat(session)
+            for number, scope in [*session.cancelled.items()]:
+                self.cancel(session, number, scope)
+
+    def restore(self, calls: Sequence[Call], now: float) -> None:
+        """Go on with the calls that an earlier process has sent."""
+        for call in sorted(calls, key=lambda call: call.value):
+            (address,), id, _ = call.detail
+            session = self.by_address.get(address) or self._begin(address, id, now)
+            session.calls[call.value] = call
+            session.sent = max(session.sent, call.value)
+            if CANCEL in call.marks:
+                scopes = (scope for _, event, scope in call.history() if event == CANCEL)
+                session.cancelled[call.value] = next(scopes, pb.Cancellation.RUNNING)
+
+    # --- messages ---
+
+    def send(
+        self, session: ExecutorSession, calls: Sequence[Call], constant: bytes, run: pb.Run
+    ) -> list[int]:
+        """Send a `Run` with these calls, and return their numbers. `constant` has its other fields."""
+        first = session.sent + 1
+        session.sent += len(calls)
+        numbers = [*range(first, session.sent + 1)]
+        session.calls.update(zip(numbers, calls, strict=True))
+        run.session, run.first = session.id, first
+        self._effects.to_executors.append((session.address, constant + run.SerializeToString(), RUN))
+        return numbers
+
+    def send_heartbeat(self, session: ExecutorSession) -> None:
+        """Confirm the executor's reports, and let it find lost runs and those that were given up."""
+        first, reports = session.sent + 1, session.reports
+        receipt = pb.Receipt(received=reports.received, seen=reports.seen)
+        run = pb.Run(
+            session=session.id, first=first, receipt=receipt, oldest=next(iter(session.calls), first)
+        )
+        session.confirmed = reports.received
+        self._effects.to_executors.append((session.address, run.SerializeToString(), RUN))
+
+    def ask_for_status(self, address: Address) -> None:
+        self._effects.to_executors.append((address, b"", RUN))
+
+    def cancel(self, session: ExecutorSession, number: int, scope: pb.Cancellation.Scope) -> None:
+        """Let the executor stop a run. This is repeated until the run has an outcome."""
+        if number not in session.calls:
+            session.cancelled.pop(number, None)
+            return
+        session.cancelled[number] = scope
+        message = pb.Cancellation(session=session.id, run=number, scope=scope)
+        self._effects.to_executors.append((session.address, message.SerializeToString(), CANCELLATION))
+
+    def send_credit(self, session: ExecutorSession, number: int, read: int) -> None:
+        message = pb.Credit(session=session.id, run=number, read=read)
+        self._effects.to_executors.append((session.address, message.SerializeToString(), CREDIT))
+
+    def _begin(self, address: Address, id: int, now: float) -> ExecutorSession:
+        first = int((now + self.unix_offset_s) * NUMBERS_PER_S)
+        session = self.by_address[address] = ExecutorSession(address, id, first, now)
+        return session

@@ -1,0 +1,125 @@
+"""Runs a DAG with branches: each function is a call of its own, a *step*, made when its inputs are there.
+
+The DAG's call is HELD meanwhile, and ends with the result of its last sink, or with the first error. A
+MULTIEXEC function has a step for one input after the other, until its result is valid.
+
+The steps in the table are the whole state, so a restarted Ingress goes on from them. A step has no arguments
+of its own there: it gets those of its function and the results of the steps before it when it is sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from ray_sched.core.calls.call import DONE, Call, Header
+from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+ALL_INPUTS: Final = -1
+MAX_HEADERS: Final = 10_000
+
+
+def position_of(step: Call) -> tuple[str, int, int]:
+    """Return the name of a step's run, the position of its function, and that of its input or
+    `ALL_INPUTS`."""
+    run, function, source = step.id.rsplit("/", 2)
+    return run, int(function), int(source)
+
+
+class DagRun:
+    """One attempt at a DAG call. `serial` tells it from the others."""
+
+    def __init__(self, call: Call, plan: Plan, serial: int) -> None:
+        self.call = call
+        self.plan = plan
+        self.name = f"{call.id}/{serial}"
+        self.steps: dict[str, Call] = {}
+        self.open = 0
+        """Steps that have not ended."""
+        self.has_failed = False
+        """Then no further steps begin. After a result they do: a slow branch may outlast it."""
+        self._results: dict[int, Call] = {}
+        """The step with the valid result of each function, in the order of their ends."""
+        self.read_arguments()
+
+    def read_arguments(self) -> None:
+        self._header = self.call.header
+        self._given = parse(cb.DagCall, self.call.arguments).function_args
+
+    def add(self, step: Call) -> None:
+        self.steps[step.id] = step
+        self.open += 1
+
+    def on_ended(self, step: Call) -> None:
+        self.open -= 1
+        if step.detail[0] == pb.Outcome.DONE:
+            self._results[position_of(step)[1]] = step
+
+    @property
+    def is_complete(self) -> bool:
+        return all([sink in self._results for sink in self.plan.sinks])
+
+    def ready(self, after: Call | None) -> Iterator[tuple[str, int]]:
+        """Yield the ids and positions of the steps that can begin: after this step, or at first."""
+        plan = self.plan
+        if after is None:
+            candidates = [position for position, _ in plan.sources]
+        else:
+            position = position_of(after)[1]
+            candidates = [*plan.following[position]] if position in self._results else [position]
+        for position in candidates:
+            inputs, prefix = plan.preceding[position], f"{self.name}/{position}/"
+            if not inputs or plan.dag.functions[position].type != cb.MULTIEXEC:
+                is_ready = all([each in self._results for each in inputs])
+                sources = [ALL_INPUTS] if is_ready else []
+            else:
+                tried = [self.steps.get(f"{prefix}{each}") for each in inputs]
+                is_due = position not in self._results and all(
+                    [not step or step.state == DONE for step in tried]
+                )
+                sources = [each for each in self._results if each in inputs] if is_due else []
+            if id := next(
+                (prefix + str(each) for each in sources if prefix + str(each) not in self.steps), ""
+            ):
+                yield id, position
+
+    def without_result(self) -> str:
+        """Return the first function that has run and has no valid result."""
+        positions = (position_of(step)[1] for step in self.steps.values())
+        return next(self.plan.names[position] for position in positions if position not in self._results)
+
+    def header_of(self, position: int, now: float) -> Header:
+        plan, header = self.plan, self._header
+        has_next = bool(plan.following[position])
+        is_long = not has_next and now - (self.call.sent_at() or now) >= LONG_CALL_S
+        known = plan.raw, position, is_long
+        if (derived := header.derived.get(known)) is None:
+            function, fields = plan.dag.functions[position], pb.CallHeader.FromString(header.raw)
+            fields.name, fields.is_dag, fields.options.kind = (
+                function.name,
+                False,
+                plan.functions[position].kind,
+            )
+            invalid = function.invalid_results if function.type == cb.MULTIEXEC else ()
+            step = pb.Step(
+                dag=plan.name, has_next=has_next, batching=function.batching, invalid_results=invalid,
+                is_first=not plan.preceding[position], is_long=is_long,
+            )  # fmt: skip
+            fields.step.MergeFrom(step)
+            if len(header.derived) >= MAX_HEADERS:
+                header.derived.clear()
+            derived = header.derived[known] = Header(fields.SerializeToString())
+        return derived
+
+    def arguments_of(self, step: Call) -> bytes:
+        """Return a step's `Arguments`. Serialized messages that follow each other are read as one."""
+        _, position, source = position_of(step)
+        name, inputs = self.plan.names[position], self.plan.preceding[position]
+        own = self._given[name].SerializeToString() if name in self._given else b""
+        return b"".join(
+            [own, *[self._results[each].answer for each in inputs if source in (each, ALL_INPUTS)]]
+        )

@@ -1,0 +1,135 @@
+"""The table of all calls that the Ingress owns, and the one method that changes their states.
+
+Each transition is a record for the journal, and an event for `ray-sched why`. A restarted Ingress repeats the
+records through the same method.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice, repeat
+from operator import attrgetter
+from typing import Any, Final
+
+from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT, Call, CallerId, Header, header_of
+
+SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
+HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
+FORGET: Final = "forget"
+FORGOTTEN: Final = "forgotten"
+
+TRANSITIONS: Final[dict[str, dict[str, str]]] = {
+    SEND: {QUEUED: SENT},
+    HAND_OVER: {QUEUED: SENT},  # to original executors
+    RETURN: {SENT: QUEUED},  # it has not started
+    EXPAND: {QUEUED: HELD},  # a DAG with branches
+    RETRY: {SENT: HELD, HELD: HELD},  # an attempt has failed
+    HOLD: {QUEUED: HELD, SENT: HELD, HELD: HELD},
+    RELEASE: {HELD: QUEUED},
+    CANCEL: {SENT: SENT},  # it stays there until its executor has stopped it
+    STREAM: {SENT: SENT},  # its caller has got an item
+    END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
+    STORE: {DONE: DONE},  # from now on only the store has the result
+    FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
+}
+"""By event: the states in which it may happen, and the state that follows."""
+MARKS: Final = (CANCEL, STREAM)
+"""Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
+WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
+
+ADD, REWRITE, RESTORE = "add", "rewrite", "restore"
+"""The other kinds of records."""
+SNAPSHOT_CALLS: Final = 1000
+Record = tuple[Any, ...]
+
+
+class CallTable:
+    def __init__(self, remembered: int) -> None:
+        self.calls: dict[str, Call] = {}
+        """By id, the oldest first."""
+        self.records: list[Record] = []
+        """What the journal does not have yet. It has to be written before any effect of these changes."""
+        self.forgotten: deque[Call] = deque(maxlen=remembered)
+        """The latest calls that have left the table, or were refused, without arguments and results."""
+
+    def add(
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b""
+    ) -> list[Call]:
+        """Add new calls, which are QUEUED. Their ids must not be in the table."""
+        calls = [*map(Call, ids, repeat(header), arguments, repeat(now), repeat(turn))]
+        self.calls.update(zip(ids, calls, strict=True))
+        self.records.append((ADD, ids, now, header.raw, arguments))
+        return calls
+
+    def transition(
+        self, calls: Sequence[Call], event: str, now: float, detail: Any = None, values: Any = None
+    ) -> None:
+        """Move calls to their next state, with one `detail` for all and a list of `values`, one for each.
+
+        Raises KeyError if the event is not legal for a call.
+        """
+        following, ids = TRANSITIONS[event], []
+        for call in calls:
+            call.state = following[call.state]
+            ids.append(call.id)
+        self.records.append((event, ids, now, detail, values))
+        if event == FORGET:
+            for call in calls:
+                del self.calls[call.id]
+                call.value = None
+            self.forgotten.extend(calls)
+        elif event in MARKS:
+            for call in calls:
+                call.marks += (event,)
+                call.events = call.events, now, event, detail
+        else:
+            is_retry, needs_arguments = event == RETRY, event not in WITHOUT_ARGUMENTS
+            for call, value in zip(calls, values or repeat(None), strict=False):
+                call.detail, call.value, call.events = detail, value, (call.events, now, event, detail)
+                call.failures += is_retry
+                if not needs_arguments:
+                    call.arguments = b""
+
+    def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
+        """Give a call another header and other arguments."""
+        call.header, call.arguments = header, arguments
+        self.records.append((REWRITE, [call.id], now, header.raw, arguments))
+
+    # --- the journal ---
+
+    def snapshot(self) -> Iterator[Record]:
+        """Yield records that take the place of all earlier ones."""
+        for header, group in groupby(self.calls.values(), attrgetter("header")):
+            while calls := [*islice(group, SNAPSHOT_CALLS)]:
+                rows = [
+                    (
+                        c.arguments,
+                        c.came_at,
+                        c.state,
+                        c.detail,
+                        c.value,
+                        c.failures,
+                        c.marks,
+                        c.events and c.events[1:],
+                    )
+                    for c in calls
+                ]
+                yield RESTORE, [call.id for call in calls], 0.0, header.raw, rows
+
+    def restore(self, records: Iterable[Record]) -> None:
+        """Repeat the records of an earlier process."""
+        for event, ids, at, detail, values in records:
+            if event == ADD:
+                self.add(header_of(detail), ids, values, at)
+            elif event == REWRITE:
+                self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
+            elif event == RESTORE:
+                header = header_of(detail)
+                for id, (arguments, came_at, *fields, latest) in zip(ids, values, strict=True):
+                    call = self.calls[id] = Call(id, header, arguments, came_at)
+                    call.state, call.detail, call.value, call.failures, call.marks = fields
+                    call.events = latest and (None, *latest)
+            else:
+                self.transition([self.calls[id] for id in ids], event, at, detail, values)
+            self.records.clear()

@@ -1,0 +1,276 @@
+"""An executor's side of its sessions: which runs it has from each Ingress, and reporting what became of them.
+
+Each run gets one outcome. It is kept until the Ingress has confirmed it (see `calls/numbering.py`), and saved
+in a journal, together with the start of each run. So if the process dies, the next one reports the results
+that were not confirmed, an error for what had started, and that nothing else has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import repeat
+from typing import Any, Final
+
+from ray_sched.core.calls.numbering import Outgoing
+from ray_sched.core.executing.requests import RunRequest, run_header
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.codec import delimited
+
+MAX_SAVED_BYTES: Final = 1 << 20
+"""A larger report is sent at once, and is not saved: copying it would take longer than sending it."""
+QUIET_S: Final = 1.0
+"""After this time without a report, an unconfirmed one may be lost."""
+LAST_NUMBER: Final = 2**64 - 1
+
+SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
+"""The kinds of records. The session's id follows, and then a run's number."""
+Record = tuple[Any, ...]
+
+
+class Scheduler:
+    """The session with one scheduler. An original one never sends a run."""
+
+    def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
+        self.address = address
+        self.session = session
+        self.received = 0
+        self.received_at = self.heard_at = self.sent_at = now
+        self.open: dict[int, RunRequest] = {}
+        self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
+        """Each with the runs whose outcomes it has."""
+        self.next = pb.Report()
+        self.runs: list[int] = []
+        self.values: list[bytes] = []
+        """These two belong into `next`. Lists are faster."""
+        self.has_news = self.has_to_repeat = False
+
+
+class Outcomes:
+    """Not thread-safe.
+
+    Args:
+        addresses: Those of the schedulers.
+        save: Adds a record to the journal, whose `snapshot` is that of this object.
+        new_session: Returns a random number that is not 0.
+        first_report: A number above those of all earlier processes.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        save: Callable[[Record], None],
+        new_session: Callable[[], int],
+        first_report: int,
+        now: float,
+    ) -> None:
+        self.schedulers = [Scheduler(address, new_session(), first_report, now) for address in addresses]
+        self.has_news = False
+        """Whether a status should be sent: before the executor waits, or starts a function that may be
+        long."""
+        self._save = save
+
+    def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
+        """Go on with the sessions of the process before. Return how many of its runs get the outcome
+        `died`."""
+        schedulers: dict[int, Scheduler] = {}
+        outcomes: dict[tuple[int, int], pb.Outcome | None] = {}
+        for kind, session, number, *rest in records:
+            if kind == SESSION:
+                for scheduler in [each for each in self.schedulers if each.address == rest[0]]:
+                    scheduler.session, scheduler.received = session, number
+                    schedulers[session] = scheduler
+            elif session not in schedulers:
+                continue
+            elif kind == RECEIVED:
+                schedulers[session].received = number
+            elif kind == STARTED:
+                outcomes.setdefault((session, number), None)
+            elif kind == RESULT:
+                outcomes[session, number] = pb.Outcome(run=number, value=rest[0])
+            else:
+                report = pb.Report.FromString(rest[0])
+                schedulers[session].next.progress.extend(report.progress)
+                results = [
+                    pb.Outcome(run=run, value=value)
+                    for run, value in zip(report.runs, report.values, strict=True)
+                ]
+                outcomes.update({(session, each.run): each for each in (*results, *report.outcomes)})
+        for (session, number), outcome in outcomes.items():
+            added = schedulers[session].next.outcomes.add()
+            added.CopyFrom(died if outcome is None else outcome)
+            added.run = number
+        for scheduler in schedulers.values():
+            if scheduler.received:
+                self._miss(scheduler, 0, scheduler.received)
+        return sum(outcome is None for outcome in outcomes.values())
+
+    def snapshot(self) -> Iterator[Record]:
+        for scheduler in self.schedulers:
+            session = scheduler.session
+            yield SESSION, session, scheduler.received, scheduler.address
+            yield from (
+                (STARTED, session, number) for number, each in scheduler.open.items() if each.is_started
+            )
+            unsent = pb.Report(runs=scheduler.runs, values=scheduler.values).SerializeToString()
+            numbers = [*scheduler.runs, *(outcome.run for outcome in scheduler.next.outcomes)]
+            for report, runs in [
+                *scheduler.reports.unconfirmed,
+                (unsent + scheduler.next.SerializeToString(), numbers),
+            ]:
+                if len(report) <= MAX_SAVED_BYTES:
+                    yield REPORTED, session, 0, report
+                else:
+                    yield from ((STARTED, session, number) for number in runs)
+
+    @property
+    def has_unconfirmed(self) -> bool:
+        """Whether an Ingress may lack an outcome."""
+        return any(
+            each.runs or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
+            for each in self.schedulers
+        )
+
+    # --- from an Ingress ---
+
+    def on_run(self, run: pb.Run, now: float) -> list[RunRequest]:
+        """Return the new requests. Raises BadMessageError."""
+        scheduler = self._scheduler(run.session)
+        if scheduler is None:  # it has to learn the session
+            self.has_news = True
+            return []
+        scheduler.heard_at, first, ids = now, run.first, run.ids
+        if run.HasField("receipt"):
+            scheduler.reports.confirm(run.receipt.received)
+            scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
+            self.has_news |= scheduler.has_to_repeat
+            for number, request in scheduler.open.items():
+                request.is_cancelled |= number < run.oldest
+        if first <= scheduler.received:
+            return []
+        if len(ids) != len(run.arguments) or first + len(ids) > LAST_NUMBER:
+            raise BadMessageError("a run needs an id and arguments for each call")
+        header = run_header(run.header, tuple(run.functions), tuple(run.codes))
+        if first > scheduler.received + 1:
+            self._miss(scheduler, scheduler.received + 1, first - 1)
+        elif not ids:
+            return []
+        numbers = range(first, first + len(ids))
+        scheduler.received, scheduler.received_at = numbers.stop - 1, now
+        self._save((RECEIVED, scheduler.session, scheduler.received))
+        requests = [*map(RunRequest, ids, repeat(header), run.arguments, repeat(scheduler), numbers)]
+        scheduler.open.update(zip(numbers, requests, strict=True))
+        return requests
+
+    def on_cancellation(self, cancellation: pb.Cancellation) -> None:
+        if (request := self._request(cancellation.session, cancellation.run)) is not None:
+            request.is_cancelled |= cancellation.scope != pb.Cancellation.STREAM
+            request.is_unread = True
+            if request.on_credit is not None:
+                request.on_credit(0)
+
+    def on_credit(self, credit: pb.Credit) -> None:
+        request = self._request(credit.session, credit.run)
+        if request is not None and request.on_credit is not None:
+            request.on_credit(credit.read)
+
+    def _scheduler(self, session: int) -> Scheduler | None:
+        for scheduler in self.schedulers:
+            if scheduler.session == session:
+                return scheduler
+        return None
+
+    def _request(self, session: int, number: int) -> RunRequest | None:
+        scheduler = self._scheduler(session)
+        return None if scheduler is None else scheduler.open.get(number)
+
+    # --- from the functions ---
+
+    def start(self, request: RunRequest) -> bool:
+        """Note that code of the user may run from now on. Returns False if the run has an outcome already."""
+        request.is_started = True
+        self._save((STARTED, request.owner.session, request.number))
+        return request.number in request.owner.open
+
+    def succeed(self, request: RunRequest, value: bytes) -> None:
+        """As `end`, for a result with nothing to store."""
+        scheduler, number = request.owner, request.number
+        if scheduler.open.pop(number, None) is not None:
+            scheduler.runs.append(number)
+            scheduler.values.append(value)
+            self.has_news = scheduler.has_news = True
+            if len(value) <= MAX_SAVED_BYTES:
+                self._save((RESULT, scheduler.session, number, value))
+
+    def end(self, request: RunRequest, outcome: pb.Outcome) -> None:
+        """Give a run its outcome, unless it has one."""
+        if request.owner.open.pop(request.number, None) is not None:
+            outcome.run = request.number
+            self._add(request.owner, pb.Report(outcomes=[outcome]))
+
+    def progress(self, request: RunRequest, progress: cb.Progress) -> None:
+        if request.number in request.owner.open:
+            self._add(
+                request.owner, pb.Report(progress=[pb.CallProgress(run=request.number, progress=progress)])
+            )
+
+    def end_all(self, died: pb.Outcome) -> None:
+        """The executor stops: what has started gets this outcome, and nothing else will start."""
+        for scheduler in self.schedulers:
+            for request in [each for each in scheduler.open.values() if each.is_started]:
+                self.end(request, died)
+            scheduler.open.clear()
+            if scheduler.received:
+                self._miss(scheduler, 0, LAST_NUMBER)
+                scheduler.received = LAST_NUMBER - 1
+
+    def _add(self, scheduler: Scheduler, part: pb.Report) -> None:
+        scheduler.next.MergeFrom(part)
+        self.has_news = scheduler.has_news = True
+        if part.ByteSize() <= MAX_SAVED_BYTES:
+            self._save((REPORTED, scheduler.session, 0, part.SerializeToString()))
+
+    def _miss(self, scheduler: Scheduler, first: int, last: int) -> None:
+        scheduler.next.missed.extend((first, last))
+        self.has_news = scheduler.has_news = True
+
+    # --- to the schedulers ---
+
+    def tick(self, now: float) -> None:
+        """Reveal the loss of a last report with a further one; less often if the Ingress is silent for
+        long."""
+        for each in self.schedulers:
+            if each.reports.unconfirmed and now - each.sent_at >= max(QUIET_S, (now - each.heard_at) / 8):
+                self.has_news = each.has_news = True
+
+    def take(self, now: float) -> Iterator[tuple[str, bytes]]:
+        """Yield the statuses to send: the address, and the serialized fields of the session."""
+        self.has_news = False
+        for each in self.schedulers:
+            reports, sent = [b""], each.reports
+            if each.has_news:
+                report, each.next = each.next, pb.Report()
+                numbers, report.number = each.runs, sent.last + 1
+                if numbers:
+                    report.runs.extend(numbers)
+                    report.values.extend(each.values)
+                    each.runs, each.values = [], []
+                reports = [report.SerializeToString()]
+                sent.add((reports[0], numbers + [outcome.run for outcome in report.outcomes]))
+                each.sent_at = now
+            if each.has_to_repeat:
+                reports = [body for body, _ in sent.unconfirmed] or reports
+            each.has_news = each.has_to_repeat = False
+            fields = internal.ThreadStatus(
+                session=each.session,
+                last_run=each.received if each.received < LAST_NUMBER - 1 else 0,
+                last_run_age_us=min(int(max(0.0, now - each.received_at) * 1e6), 2**31),
+                oldest_report=sent.oldest,
+            ).SerializeToString()
+            for body in reports:
+                yield each.address, fields + delimited(_REPORTS, body) if body else fields
+
+
+_REPORTS: Final = internal.ThreadStatus.REPORTS_FIELD_NUMBER

@@ -1,0 +1,181 @@
+"""What an executor is asked to run: one function, or a chain of functions, for one call.
+
+An Ingress sends such requests in batches, and gets their outcomes (`outcomes.py`). The messages of the
+original protocol become requests, too; the executor itself delivers their results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.catalog.dag_plans import BEGIN
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+
+class RunHeader(Header):
+    """What the requests of a batch have in common. It is worked out once for all of them."""
+
+    def __init__(self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...]) -> None:
+        """For `functions` and `codes` see `Run`. Raises BadMessageError."""
+        super().__init__(raw)
+        fields = self.fields
+        self.functions = functions or (self.name,)
+        self.codes = codes + (0,) * (len(self.functions) - len(codes))
+        self.dag = self.name if self.is_dag else fields.step.dag
+        """Empty for the call of a single function."""
+        self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
+        self.time_limit_s = self.options.time_limit_ms / 1000
+        self.is_causal = fields.consistency != cb.NORMAL
+        self.has_next, self.batching = fields.step.has_next, fields.step.batching
+        self.invalid_results = fields.step.invalid_results[:]
+        self.is_long = fields.step.is_long
+        self.as_json = fields.as_json and not self.is_continued
+        self.is_for_caller = bool(self.to.reply_to) and not (
+            self.is_stored or self.is_kept or self.is_continued
+        )
+        """Whether only the calling program reads the result, which has its own modules and files."""
+
+
+_cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
+
+
+def run_header(raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = ()) -> RunHeader:
+    return (_cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader)(raw, functions, codes)
+
+
+class RunRequest:
+    """A call that an Ingress owns. The class attributes are defaults, which most requests keep."""
+
+    position = 0
+    """In `header.functions`: the function that runs, or is next."""
+    given: tuple[Any, ...] = ()
+    """In a chain: the result of the function before, as the only item."""
+    dependencies: Any = None
+    """Of a causal call: what it has read."""
+    missed_at = 0.0
+    """When a key was found missing to which an argument refers, in seconds of the monotonic clock."""
+    shown = ""
+    """Its arguments in short."""
+    is_started = False
+    is_cancelled = False
+    is_unread = False
+    """Whether its caller has stopped reading its items."""
+    items: int | None = None
+    """How many items of its generator were sent; None unless it is streamed."""
+    on_credit: Callable[[int], None] | None = None
+    files: Mapping[str, Any] = MappingProxyType({})
+    """In a chain: the opened files of its arguments, by name."""
+    _dag_call: cb.DagCall | None = None
+
+    def __init__(
+        self, id: str, header: RunHeader, arguments: bytes, owner: Any = None, number: int = 0
+    ) -> None:
+        self.id = id
+        self.header = header
+        self.function = header.functions[0]
+        self._arguments = arguments
+        self.owner = owner
+        """The `Scheduler` of `outcomes.py` that has sent it; None for the original protocol."""
+        self.number = number
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names under which `ray-sched why` finds the request."""
+        return self.id, self.function, self.header.dag, self.header.to.key
+
+    @property
+    def is_first(self) -> bool:
+        """Whether no other function of its call has run before."""
+        return not self.position and (not self.header.is_step or self.header.fields.step.is_first)
+
+    def arguments(self) -> cb.Arguments:
+        """Return the arguments of the present function, without `given`. Raises BadMessageError."""
+        if not self.header.is_dag:
+            return parse(cb.Arguments, self._arguments)
+        self._dag_call = self._dag_call or parse(cb.DagCall, self._arguments)
+        return self._dag_call.function_args[self.function]
+
+    def all_arguments(self) -> list[cb.Arguments]:
+        """Return the same for all functions of a chain."""
+        return self.header.parse_arguments(self._arguments)
+
+    def follow(self, result: Any) -> None:
+        """Go on to the next function of the chain."""
+        self.position += 1
+        self.function, self.given = self.header.functions[self.position], (result,)
+
+
+class OriginalRequest(RunRequest):
+    """A one-shot call of the original protocol."""
+
+    def __init__(self, header: pb.CallHeader, arguments: bytes, entry: int, answer_to: Destination) -> None:
+        super().__init__(answer_to.call_id, run_header(header.SerializeToString()), arguments)
+        self.entry = entry
+        """Its number in the file of unfinished calls."""
+        self.answer_to = answer_to
+
+    @classmethod
+    def of_call(cls, call: cb.FunctionCall, entry: int) -> OriginalRequest:
+        header = pb.CallHeader(name=call.name, consistency=call.consistency, depth=call.depth)
+        return cls(header, call.arguments.SerializeToString(), entry, Destination.of_call(call))
+
+
+class Sink(NamedTuple):
+    """A function that gets the result."""
+
+    function: str
+    place: str
+
+
+class DagRequest(OriginalRequest):
+    """A function of a DAG call of the original protocol."""
+
+    def __init__(
+        self, schedule: cb.DagSchedule, entry: int, triggers: tuple[cb.DagTrigger, ...] = ()
+    ) -> None:
+        name = schedule.target_function
+        function = next((each for each in schedule.dag.functions if each.name == name), None)
+        function = function or cb.Dag.FunctionReference()
+        self.schedule = schedule
+        self.triggers = triggers
+        """In the order of `schedule.triggers`; a single one with MULTIEXEC."""
+        self.is_multiexec = function.type == cb.MULTIEXEC
+        places = schedule.locations
+        self.sinks = [
+            Sink(link.sink, places.get(link.sink, ""))
+            for link in schedule.dag.connections
+            if link.source == name
+        ]
+        step = pb.Step(
+            dag=schedule.dag.name or "?", has_next=bool(self.sinks), batching=function.batching,
+            invalid_results=function.invalid_results if self.is_multiexec else (),
+            is_first=schedule.triggers == [BEGIN],
+        )  # fmt: skip
+        header = pb.CallHeader(name=name, consistency=schedule.consistency, depth=schedule.depth, step=step)
+        super().__init__(header, b"", entry, Destination.of_error(schedule))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return names_of(self.schedule)
+
+    def arguments(self) -> cb.Arguments:
+        """Return the call's own arguments, then those from the triggers."""
+        arguments = cb.Arguments()
+        if self.function in self.schedule.arguments:
+            arguments.MergeFrom(self.schedule.arguments[self.function])
+        for trigger in self.triggers:
+            arguments.MergeFrom(trigger.arguments)
+            arguments.dependencies.extend(trigger.dependencies)
+        return arguments
+
+
+def names_of(schedule: cb.DagSchedule) -> tuple[str, ...]:
+    """Return the names under which `ray-sched why` finds the schedule."""
+    return schedule.id, schedule.target_function, schedule.output_key, schedule.dag.name

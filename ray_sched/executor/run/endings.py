@@ -1,0 +1,279 @@
+"""Turns what a function has returned or raised into the outcome of its run.
+
+The executor judges errors, since only it has the exception. It says whether the options allow another
+attempt, and the Ingress counts the attempts.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final
+
+from ray_sched.blobs import file_transfers, shared_files, shared_memory
+from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.core.executing.requests import OriginalRequest, RunRequest
+from ray_sched.core.executing.run_log import RunLog
+from ray_sched.errors import BadMessageError, ExecutionError, TimeLimitError
+from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.io.original_answers import OriginalAnswers
+from ray_sched.executor.io.prints import Prints
+from ray_sched.executor.io.reports import Reports
+from ray_sched.executor.run.argument_reader import NotSharedError
+from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.calling import (
+    BadArgumentsError,
+    Failed,
+    NotRegisteredError,
+    StoppedError,
+    WholeTuple,
+    arguments_for_next,
+    pickled,
+    unwrapped,
+)
+from ray_sched.kvs.lattices import Lattice, MultiCausal
+from ray_sched.kvs.objects import set_lattice
+from ray_sched.observe.logs import fields
+from ray_sched.runtime.remote_errors import kind_of, parts_of, place_of
+from ray_sched.serialization.values import (
+    NOT_FOUND,
+    dumps,
+    dumps_small,
+    failure,
+    is_same,
+    may_be_large,
+    to_json_value,
+    to_value,
+)
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.ports import MAX_VALUE_BYTES
+
+logger = logging.getLogger(__name__)
+
+MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
+"""The Ingress and clients close the connection if a message is larger."""
+MAX_KEPT_BYTES: Final = 2**24
+"""Larger results of long calls are not kept."""
+UNTAKEN_S: Final = 600.0
+"""After this time, a result in shared memory that no caller has taken over is removed."""
+MAX_ERROR_TEXT: Final = 1000
+NO_ERROR: Final = "", ""
+
+
+class Endings:
+    """Only the thread that holds the executor's lock may use it. `remembered` is the size of `runs`."""
+
+    def __init__(
+        self,
+        functions: Functions,
+        reports: Reports,
+        originals: OriginalAnswers,
+        prints: Prints,
+        history: History,
+        unlocked: AbstractContextManager[object],
+        remembered: int,
+    ) -> None:
+        self.runs = RunLog(remembered)
+        self.counts = {"calls": 0, "dag_runs": 0, "errors": 0}
+        self._functions = functions
+        self._reports = reports
+        self._originals = originals
+        self._prints = prints
+        self._history = history
+        self._unlocked = unlocked
+        self._files: dict[str, float] = {}
+        """Results in shared memory, and when they were written."""
+
+    def end(self, request: RunRequest, result: Any, run_s: float, call_s: float) -> bool:
+        """End a run with a result or a `Failed`. `call_s` is the time of its whole chain.
+
+        Returns False if a function of the original protocol has to run again, because the result is invalid.
+        """
+        error, header = NO_ERROR, request.header
+        try:
+            if type(result) is Failed:
+                raise result.error
+            outcome = self._outcome(request, result, call_s >= LONG_CALL_S or header.is_long)
+            self._history.note(time.monotonic(), request.names, "{} is done", request.function)
+        except BaseException as raised:
+            outcome, error = self._failure(request, raised)
+        if self._prints.open:
+            self._prints.end(request)
+        if request.items is not None:
+            outcome = outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
+            outcome.value += cb.Value(items=request.items).SerializeToString()
+        is_done = True
+        if isinstance(request, OriginalRequest):
+            is_done = self._originals.end(
+                request, outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
+            )
+        else:
+            self._reports.end(request, outcome)
+        self.log_run(request, run_s, error)
+        return is_done
+
+    def log_run(self, request: RunRequest, run_s: float, failed: tuple[str, str] = NO_ERROR) -> None:
+        """Count the run of a function that ends now. For `failed` see `RunLog.add`."""
+        dag = request.header.dag
+        self.runs.add(request.id, request.function, dag, time.time(), run_s, failed, request.shown)
+        self.counts["dag_runs" if dag else "calls"] += 1
+        if self._reports.has_mgmt:
+            self._reports.function_ran(request.function, run_s)
+
+    def remove_untaken(self, now: float) -> None:
+        while self._files and now - self._files[name := next(iter(self._files))] > UNTAKEN_S:
+            del self._files[name]
+            shared_files.remove(name)
+
+    # --- results ---
+
+    def _outcome(self, request: RunRequest, result: Any, is_long: bool) -> bytes | pb.Outcome:
+        """Return the serialized result, or an outcome if there is more to it. Raises BadMessageError."""
+        header = request.header
+        if header.invalid_results:
+            with self._unlocked:
+                if any(is_same(unwrapped(result), raw) for raw in header.invalid_results):
+                    return pb.Outcome(kind=pb.Outcome.INVALID)
+        if header.has_next:
+            return _checked(self._for_next(request, result))
+        result, size = unwrapped(result), 0
+        if (value := dumps_small(result, header.as_json)) is None:
+            with self._unlocked:
+                value, size = self._serialized(request, result)
+            _checked(value)
+        if header.is_for_caller:
+            if not is_long or request.items is not None or max(size, len(value)) > MAX_KEPT_BYTES:
+                return value
+            with self._unlocked:
+                copy = value if header.as_json else pickled(dumps, result)
+            return pb.Outcome(value=value, stored=b"" if copy == value else copy)
+        if (lattice := self._lattice(request, result, value)) is None:
+            return value
+        stored = lattice.serialize()
+        _checked(value, len(stored))
+        return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
+
+    def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, int]:
+        """Return a `Value`, and the size of its file: a large one goes to the caller's shared memory."""
+        header = request.header
+        if header.as_json:
+            return to_json_value(result).SerializeToString(), 0
+        by_name = header.is_for_caller and is_private(request.function)
+        if header.is_for_caller and may_be_large(result):
+            is_near, origin = shared_memory.is_near(header.reply_to), header.fields.origin
+            if is_near or origin:
+                value = pickled(partial(to_value, shares=True, by_name=by_name), result)
+                size = shared_files.size(value.shared) if value.shared else 0
+                if is_near and size:
+                    self._files[value.shared] = time.monotonic()
+                if is_near or not size or _move_to(origin, value):
+                    return value.SerializeToString(deterministic=True), size
+        return pickled(partial(dumps, by_name=by_name), result), 0
+
+    def _lattice(self, request: RunRequest, result: Any, value: bytes) -> Lattice | None:
+        """Return what is stored for a result, unless it is a plain value or is not stored."""
+        header = request.header
+        to = request.answer_to if isinstance(request, OriginalRequest) else header.destination(request.id)
+        if not header.is_stored or header.is_continued or to.address:
+            return None
+        if to.causal and request.dependencies is not None:
+            clock, others = request.dependencies.of_write(to.key, to.writer)
+            return MultiCausal(clock, others, frozenset((value,)))
+        if isinstance(result, set) and not (
+            to.reply_to or to.causal or header.as_json
+        ):  # as original clients expect
+            with self._unlocked:
+                return set_lattice(result, self._functions.is_original(request.function))
+        return None
+
+    def _for_next(self, request: RunRequest, result: Any) -> bytes:
+        """Return the `Arguments` that the next functions of a DAG get."""
+        convert = partial(to_value, by_name=is_private(request.function))
+        with self._unlocked:
+            arguments = cb.Arguments(values=[pickled(convert, each) for each in arguments_for_next(result)])
+        if isinstance(result, WholeTuple):
+            arguments.values[0].whole = True
+        if request.dependencies is not None:
+            arguments.dependencies.extend(request.dependencies.versions())
+        return arguments.SerializeToString()
+
+    # --- errors ---
+
+    def _failure(self, request: RunRequest, error: BaseException) -> tuple[pb.Outcome, tuple[str, str]]:
+        """Return the outcome, and the error's text and traceback for `runs`."""
+        traceback = ""
+        if isinstance(error, NotRegisteredError):
+            self._history.request(request, "{} failed: FunctionNotFoundError")
+            kind, text, value = pb.Outcome.NOT_RUN, str(error), NOT_FOUND
+        elif isinstance(error, NotSharedError):
+            kind, text = pb.Outcome.NOT_SHARED, "has arguments on another machine"
+            self._history.request(request, "{} {}", text)
+            value = failure(text)
+        elif isinstance(error, StoppedError):
+            self._history.request(request, "{} {}", text := str(error))
+            is_cancelled = error.cause == cb.RemoteError.CANCELLED
+            kind = pb.Outcome.CANCELLED if is_cancelled else _judged(request, TimeLimitError)
+            value = failure(text, cause=error.cause)
+        else:
+            kind = _judged(request, type(error))
+            text, traceback, value = self._raised(request, error)
+        if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
+            kind = pb.Outcome.FAILED
+        self.counts["errors"] += 1
+        short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()
+        return pb.Outcome(kind=kind, value=value, error=short, function=request.function), (text, traceback)
+
+    def _raised(self, request: RunRequest, error: BaseException) -> tuple[str, str, bytes]:
+        """Log an exception. Return its text, its traceback, and the error value."""
+        name, place = type(error).__name__, place_of(error)
+        self._history.request(request, "{} failed: {}", f"{name}, at {place}" if place else name)
+        logger.info(
+            "a run failed",
+            extra=fields(id=request.id, function=request.function, error=kind_of(error), at=place),
+        )
+        is_bad_call = isinstance(error, BadArgumentsError)
+        self._functions.explain(error)
+        with self._unlocked:
+            message, exception, traceback = parts_of(error)
+            if is_bad_call:  # no code of the user raised it
+                traceback = ""
+            value = failure(
+                message,
+                cause=cb.RemoteError.BAD_ARGUMENTS if is_bad_call else cb.RemoteError.RAISED,
+                pickled=exception,
+                traceback=traceback,
+                function=request.function,
+            )
+        return f"{name}: {message}", traceback, value
+
+
+def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
+    """Return whether the option `retry_on` allows another attempt. To its caller, each error of a function is
+    an ExecutionError, too."""
+    allowed = request.header.options.retry_on
+    classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
+    return pb.Outcome.MAY_RETRY if not allowed or not classes.isdisjoint(allowed) else pb.Outcome.FAILED
+
+
+def _checked(value: bytes, more: int = 0) -> bytes:
+    if len(value) + more > MAX_RESULT_BYTES:
+        raise BadMessageError(
+            f"a result of {len(value) + more} bytes: the limit is {MAX_RESULT_BYTES}; return it in parts"
+        )
+    return value
+
+
+def _move_to(origin: str, value: cb.Value) -> bool:
+    """Move a value's file to its caller's machine. Returns False if that fails."""
+    name = value.shared
+    try:
+        value.shared = file_transfers.put(origin, name)
+    except (OSError, ValueError):
+        return False
+    finally:
+        shared_files.remove(name)
+    return True

@@ -1,0 +1,236 @@
+"""Reads the requests about calls, checks them, and gives them to the `CallOwner`.
+
+Our clients send the messages of `calls.proto`. Original clients and clients of 0.2 send a `FunctionCall` or a
+`DagCall`, which becomes the same `Call`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from ray_sched.core.calls.call import DONE, Header, header_of
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.original_messages import OriginalCall, split
+from ray_sched.core.calls.owner import CallOwner, Refusals
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
+from ray_sched.serialization.values import NOT_FOUND, failure
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import shared_pb2
+from ray_sched.wire.codec import (
+    ACCEPTED,
+    BATCH_CALLS,
+    OK,
+    Reply,
+    accepted,
+    check_names,
+    code_of,
+    parse,
+    refusal,
+)
+from ray_sched.wire.sockets import check_response_address
+
+SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
+MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
+"""Clients of 0.2 add it to a function's name for several items of a map. If no such function exists, they
+call for each item."""
+
+
+class CallRequests:
+    """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
+
+    def __init__(
+        self, owner: CallOwner, max_name_bytes: int, counts: Counts, reply: Callable[[Peer, Reply], None]
+    ) -> None:
+        self._owner = owner
+        self._max_name_bytes = max_name_bytes
+        self._counts = counts
+        self._reply = reply
+        self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
+        """The numbers of accepted requests that have no reply yet, by socket and client."""
+
+    def send_acceptances(self) -> None:
+        """Send each client one reply for all its accepted requests. Most have their results by then."""
+        requests, self.accepted = self.accepted, {}
+        for (socket, client), numbers in requests.items():
+            self._reply((socket, [client, ACCEPTED, b""], False), Reply(b"".join(numbers)))
+
+    # --- from our clients ---
+
+    def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        refusals: Refusals = []
+        is_urgent = False
+        for batch in parse(pb.Submit, body).batches:
+            ids, arguments = batch.ids[:], batch.arguments[:]
+            try:
+                if not 0 < len(ids) == len({*ids}) == len(arguments) or "" in ids:
+                    raise BadMessageError("a batch needs an id of its own and arguments for each call")
+                if len(body) > self._max_name_bytes:
+                    check_names(self._max_name_bytes, max(ids, key=len))
+                if batch.replaces:
+                    for id, each in zip(ids, arguments, strict=True):
+                        self._owner.replace_arguments(id, each, now)
+                    continue
+                header = self._checked(header_of(batch.header))
+            except RaySchedError as error:
+                refusals += [(id, error) for id in ids]
+                continue
+            self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
+            refusals += self._owner.submit(header, ids, arguments, now, peer[1][0])
+            is_urgent |= header.is_kept  # its caller may wait for nothing else
+        return self._refuse(refusals) if refusals else OK.body if is_urgent else self._accept_later(peer, "")
+
+    def on_cancellation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        """The reply says whether a call was still waiting."""
+        message = parse(pb.Cancellation, body)
+        cancelled = [self._owner.cancel(id, message.scope, now) for id in message.ids]
+        return cb.GenericResponse(success=any(cancelled)).SerializeToString()
+
+    def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        credit = parse(pb.Credit, body)
+        self._owner.credit(credit.id, credit.read)
+        return self._accept_later(peer, "")
+
+    def on_confirmation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        confirmation = parse(pb.Confirmation, body)
+        self._check_caller(confirmation.caller, confirmation.reply_to)
+        if (numbers := self.accepted.pop((peer[0], peer[1][0]), None)) is not None:
+            self._reply((peer[0], [peer[1][0], ACCEPTED, b""], False), Reply(b"".join(numbers)))
+        return pb.Confirmation(
+            stream=self._owner.results.callers.confirm(confirmation, now)
+        ).SerializeToString()
+
+    def on_lookup(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        lookup, owner, states = parse(pb.Lookup, body), self._owner, {}
+        if lookup.caller:
+            self._check_caller(lookup.caller, lookup.reply_to)
+        for name in lookup.names:
+            if (call := owner.find(name)) is not None and not call.header.is_step:
+                states[name] = owner.state_of(call)
+                if lookup.caller:
+                    owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
+        return pb.CallStates(states=states).SerializeToString()
+
+    # --- from original programs, and clients of 0.2 ---
+
+    def on_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        call = parse(cb.FunctionCall, body)
+        if call.cancel == cb.NOT_YET:
+            self._owner.credit(call.id, call.read)
+            return cb.GenericResponse().SerializeToString()
+        if call.cancel:
+            was_waiting = self._owner.cancel(call.id, SCOPES.get(call.cancel, pb.Cancellation.WAITING), now)
+            return cb.GenericResponse(success=was_waiting).SerializeToString()
+        if call.name or not call.calls:
+            return self._on_original(call, body, "calls", peer, now)
+        if len(call.calls) > BATCH_CALLS:
+            raise BadMessageError(f"{len(call.calls)} calls in one message: the limit is {BATCH_CALLS}")
+        refusals: Refusals = []
+        for each in [parse(cb.FunctionCall, each) for each in call.calls]:
+            id = each.id
+            try:
+                self.submit_original(each, b"", "calls", peer[1][0], now)
+            except RaySchedError as error:
+                refusals.append((id, error))
+        return self._refuse(refusals) if refusals else self._accept_later(peer, "")
+
+    def on_dag_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        return self._on_original(parse(cb.DagCall, body), body, "dag_calls", peer, now)
+
+    def on_queued_call(self, body: bytes, now: float) -> None:
+        """A call on a port without replies. A refusal is stored as its result."""
+        call = parse(cb.FunctionCall, body)
+        try:
+            self.submit_original(call, body, "queued_calls", b"", now)
+        except RaySchedError as error:
+            if 0 < len(call.response_key) <= self._max_name_bytes:
+                self._owner.results.refuse(split(call)[0], failure(str(error), code_of(error)))
+            raise
+
+    def on_continuation(self, body: bytes, now: float) -> None:
+        continuation = parse(cb.Continuation, body)
+        self._check_continuations(continuation)
+        self._counts["continuations"] += 1
+        self._owner.continue_dag(continuation, now)
+
+    def list_open(self, names: Iterable[str]) -> bytes:
+        """Return a `StringSet` with those ids, keys and keys of results whose calls are open."""
+        found = {name: self._owner.find(name.removeprefix(ONCE)) for name in names}
+        unfinished = [name for name, call in found.items() if call is not None and call.state != DONE]
+        return shared_pb2.StringSet(keys=unfinished).SerializeToString()
+
+    def _on_original(
+        self, call: OriginalCall, body: bytes, counter: str, peer: Peer, now: float
+    ) -> AnyReply | None:
+        response_id = self.submit_original(call, body, counter, peer[1][0], now)
+        return self._accept_later(peer, response_id) if call.reply_to else accepted(response_id)
+
+    def submit_original(self, call: OriginalCall, body: bytes, counter: str, turn: bytes, now: float) -> str:
+        """Accept a call, and return the id for the reply. Raises RaySchedError."""
+        owner, id = self._owner, call.id
+        check_names(self._max_name_bytes, id)
+        id = id or owner.new_id()
+        header, arguments = split(call, body)
+        self._checked(header)
+        if header.reply_to and header.name.endswith(MAP_SUFFIX):
+            owner.results.callers.answer(("", header.reply_to), [id], [NOT_FOUND], now)
+            return id
+        self._counts[counter] += 1
+        for _, error in owner.submit(header, [id], [arguments], now, turn):
+            raise error
+        holder = owner.results.keys.holder(header) if header.key else None
+        return header.fields.result_key or (header.key_of(holder.id) if holder else id)
+
+    # --- checks and replies ---
+
+    def _checked(self, header: Header) -> Header:
+        """Raise BadMessageError for a wrong name or address."""
+        if not header.is_checked:
+            fields = header.fields
+            if not header.name and not header.is_dag:
+                raise BadMessageError("a call has to name its function")
+            if header.is_step or (header.is_continued and not header.is_dag):
+                raise BadMessageError("a call of a function has neither a step nor a continuation")
+            check_names(self._max_name_bytes, header.name, fields.result_key, fields.client_id)
+            if header.caller:
+                self._check_caller(header.caller, header.reply_to)
+            elif address := header.reply_to or fields.response_address:
+                check_response_address(address)
+            self._check_continuations(fields.continuation)
+            header.is_checked = True
+        return header
+
+    def _check_caller(self, caller: str, reply_to: str) -> None:
+        check_names(self._max_name_bytes, caller)
+        check_response_address(reply_to)
+
+    def _check_continuations(self, continuation: cb.Continuation) -> None:
+        """Their port has no replies, so they are checked with the first call."""
+        while continuation.ByteSize():
+            call = continuation.call
+            names = continuation.name, continuation.id, call.name, call.id, call.output_key, call.client_id
+            check_names(self._max_name_bytes, *names)
+            if address := call.reply_to or call.response_address:
+                check_response_address(address)
+            continuation = call.continuation
+
+    def _accept_later(self, peer: Peer, response_id: str) -> bytes | None:
+        """Return the reply, unless the client numbers its requests: then it gets one for many of them."""
+        socket, envelope, _ = peer
+        if len(envelope[1]) != len(ACCEPTED):
+            return accepted(response_id)
+        self.accepted.setdefault((socket, envelope[0]), []).append(envelope[1])
+        return None
+
+    def _refuse(self, refusals: Refusals) -> bytes:
+        """Return the reply to a request of which some calls are refused."""
+        response = cb.GenericResponse(success=True)
+        for id, error in refusals:
+            reply = refusal(error)
+            count_refusal(self._counts, reply)
+            response.refused.add(response_id=id).MergeFromString(reply.body)
+            response.reasons.append(reply.reason)
+        return response.SerializeToString()

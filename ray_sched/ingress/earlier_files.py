@@ -1,0 +1,43 @@
+"""The files that a killed Ingress of 0.2 has left: its waiting calls run, and its sent ones get an error."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.handed_over import INGRESS_ENDED, LAST_SENDS_S
+from ray_sched.core.calls.original_messages import split
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.journal.record_file import read, restored
+from ray_sched.serialization.values import failure
+from ray_sched.wire import cloudburst_pb2 as cb
+
+WAITING, LOGS = "waiting", ("calls-1", "calls-2")
+NAMES: Final = (WAITING, *LOGS)
+
+
+def take_over(files: dict[str, Path], owner: CallOwner, now: float) -> None:
+    """Add the calls of the files, by name, to the table, before `CallOwner.restore`.
+
+    Executors answer the calls in their own files. So only those need an error that may have been on their
+    way, or have a continuation. It gives way to a result.
+    """
+    for _, _, is_dag, _, id, body, *_ in _records(files[WAITING]):
+        call = cb.DagCall.FromString(body) if is_dag else cb.FunctionCall.FromString(body)
+        if (id := call.id or id) not in owner.table.calls:
+            header, arguments = split(call, body)
+            owner.table.add(header, [id], [arguments], now)
+    sent = [call for name in LOGS for calls in _records(files[name]) for call in calls]
+    last = max((at for at, *_ in sent), default=0.0)
+    error = failure(INGRESS_ENDED, cause=cb.RemoteError.EXECUTOR_DIED)
+    for at, _, to, is_continued, *_ in sent:
+        if to[0] and (is_continued or at >= last - LAST_SENDS_S) and to[0] not in owner.table.calls:
+            owner.effects.fallbacks.append((restored(Destination, to), error))
+
+
+def _records(path: Path) -> Iterator[Any]:
+    return (
+        record for _, _, record in read(path.read_bytes() if path.exists() else b"") if record is not None
+    )

@@ -1,0 +1,140 @@
+"""Writes results to the key-value store, and repeats a write until the store takes or refuses it."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.effects import Write
+from ray_sched.errors import KvsError, RaySchedError, TimedOutError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.fallback_error import fallback_errors
+from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
+from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.observe.logs import RateLimitedWarnings
+
+log = logging.getLogger(__name__)
+
+MAX_REQUESTS: Final = 8
+MAX_KEYS: Final = 500
+"""In one request."""
+
+_Entry = tuple[Write, Lattice, bool]
+"""A write, its lattice, and whether that replaces the key's value."""
+
+
+class ResultWriter:
+    """For the thread of the loop. `in_loop` runs a function there, and `on_written` gets each write that has
+    a call, the reason if it was refused, and the time."""
+
+    def __init__(
+        self,
+        config: Config,
+        in_loop: Callable[[Callable[[float], None]], None],
+        on_written: Callable[[Write, str, float], None],
+    ) -> None:
+        self._kvs = KvsClient.of_group(config)
+        self._ttl_s = config.kvs.result_ttl_s
+        self._in_loop = in_loop
+        self._on_written = on_written
+        self._unsent: deque[_Entry] = deque()
+        self._alone: deque[_Entry] = deque()
+        """From requests that were refused: each of these may have been the reason."""
+        self._failed: list[_Entry] = []
+        self._requests: set[concurrent.futures.Future[None]] = set()
+        self._warnings = RateLimitedWarnings(log)
+
+    def write(self, writes: Iterable[Write], fallbacks: Iterable[tuple[Destination, bytes]]) -> None:
+        for write in writes:
+            try:
+                self._unsent.append((write, self._lattice(write), True))
+            except RaySchedError as error:
+                self._in_loop(partial(self._end, write, str(error)))
+        for to, value in fallbacks:
+            for key, lattice in fallback_errors(to, value).items():
+                self._unsent.append((Write(key, 0, b"", True), lattice, False))
+        self._send()
+
+    def retry(self) -> None:
+        """Repeat the writes that the store has not answered."""
+        self._unsent.extendleft(reversed(self._failed))
+        self._failed.clear()
+        self._send()
+
+    def close(self, timeout_s: float) -> None:
+        """Send all writes, and wait for them for this time."""
+        self._send(len(self._unsent) + len(self._alone) + MAX_REQUESTS)
+        concurrent.futures.wait(self._requests, timeout_s)
+        self._kvs.close()
+
+    def _lattice(self, write: Write) -> Lattice:
+        if write.lattice_type:
+            return parse_lattice(write.lattice_type, write.content)
+        if write.writer:
+            return MultiCausal({write.writer: 1}, {}, frozenset((write.content,)))
+        return self._kvs.last_write(write.key, write.content)
+
+    def _send(self, most: int = MAX_REQUESTS) -> None:
+        while len(self._requests) < most and (self._alone or self._unsent):
+            entries = [self._alone.popleft()] if self._alone else self._take_alike()
+            write, _, replaces = entries[0]
+            try:
+                request = self._kvs.put_many_future(
+                    {write.key: lattice for write, lattice, _ in entries},
+                    self._ttl_s if write.expires else 0,
+                    replaces=replaces,
+                )
+            except KvsError as error:  # for example, a key is too long
+                self._in_loop(partial(self._on_answer, None, entries, error))
+                continue
+            self._requests.add(request)
+            request.add_done_callback(partial(self._on_done, entries))
+
+    def _take_alike(self) -> list[_Entry]:
+        """Take the next writes that one request can have."""
+        unsent = self._unsent
+        first = unsent.popleft()
+        entries, size = {first[0].key: first}, len(first[0].content)
+        while unsent and len(entries) < MAX_KEYS:
+            write, _, replaces = unsent[0]
+            size += len(write.content)
+            if (
+                size > PART_BYTES
+                or write.key in entries
+                or (write.expires, replaces) != (first[0].expires, first[2])
+            ):
+                break
+            entries[write.key] = unsent.popleft()
+        return [*entries.values()]
+
+    def _on_done(self, entries: list[_Entry], request: concurrent.futures.Future[None]) -> None:
+        self._in_loop(partial(self._on_answer, request, entries, request.exception()))
+
+    def _on_answer(
+        self,
+        request: concurrent.futures.Future[None] | None,
+        entries: list[_Entry],
+        error: BaseException | None,
+        now: float,
+    ) -> None:
+        self._requests.discard(request)  # type: ignore[arg-type]
+        if request is not None and (isinstance(error, TimedOutError) or type(error) is KvsError):
+            self._failed += entries
+        elif error is not None and len(entries) > 1:
+            self._alone += entries
+        else:
+            for write, _, _ in entries:
+                self._end(write, "" if error is None else str(error) or type(error).__name__, now)
+        self._send()
+
+    def _end(self, write: Write, error: str, now: float) -> None:
+        if error:
+            self._warnings.add("A result cannot be stored", error)
+        if write.call is not None:
+            self._on_written(write, error, now)

@@ -1,0 +1,291 @@
+from ray_sched.wire import cloudburst_pb2 as _cloudburst_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class CallOptions(_message.Message):
+    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind")
+    RETRIES_FIELD_NUMBER: _ClassVar[int]
+    RETRY_ON_FIELD_NUMBER: _ClassVar[int]
+    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DETACHED_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    retries: int
+    retry_on: _containers.RepeatedScalarFieldContainer[str]
+    time_limit_ms: int
+    priority: int
+    key: str
+    detached: bool
+    kind: str
+    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ...) -> None: ...
+
+class CallHeader(_message.Message):
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "fingerprint", "arguments_hash", "repetition", "step", "request_id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_DAG_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    DEPTH_FIELD_NUMBER: _ClassVar[int]
+    CONTINUATION_FIELD_NUMBER: _ClassVar[int]
+    LOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    RESULT_KEY_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    AS_JSON_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    HAS_FILES_FIELD_NUMBER: _ClassVar[int]
+    HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_HASH_FIELD_NUMBER: _ClassVar[int]
+    REPETITION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    is_dag: bool
+    options: CallOptions
+    function: bytes
+    consistency: _cloudburst_pb2.ConsistencyType
+    depth: int
+    continuation: _cloudburst_pb2.Continuation
+    locations: _containers.RepeatedScalarFieldContainer[str]
+    caller: str
+    reply_to: str
+    response_address: str
+    result_key: str
+    client_id: str
+    as_json: bool
+    stream: bool
+    prints: int
+    traceparent: str
+    origin: str
+    has_files: bool
+    has_replaced_files: bool
+    fingerprint: str
+    arguments_hash: bytes
+    repetition: int
+    step: Step
+    request_id: int
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., request_id: _Optional[int] = ...) -> None: ...
+
+class Step(_message.Message):
+    __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long")
+    DAG_FIELD_NUMBER: _ClassVar[int]
+    HAS_NEXT_FIELD_NUMBER: _ClassVar[int]
+    BATCHING_FIELD_NUMBER: _ClassVar[int]
+    INVALID_RESULTS_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    IS_LONG_FIELD_NUMBER: _ClassVar[int]
+    dag: str
+    has_next: bool
+    batching: bool
+    invalid_results: _containers.RepeatedScalarFieldContainer[bytes]
+    is_first: bool
+    is_long: bool
+    def __init__(self, dag: _Optional[str] = ..., has_next: bool = ..., batching: bool = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., is_first: bool = ..., is_long: bool = ...) -> None: ...
+
+class Batch(_message.Message):
+    __slots__ = ("header", "ids", "arguments", "replaces")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
+    header: bytes
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    arguments: _containers.RepeatedScalarFieldContainer[bytes]
+    replaces: bool
+    def __init__(self, header: _Optional[bytes] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., replaces: bool = ...) -> None: ...
+
+class Submit(_message.Message):
+    __slots__ = ("batches",)
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    batches: _containers.RepeatedCompositeFieldContainer[Batch]
+    def __init__(self, batches: _Optional[_Iterable[_Union[Batch, _Mapping]]] = ...) -> None: ...
+
+class Cancellation(_message.Message):
+    __slots__ = ("ids", "scope", "session", "run")
+    class Scope(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        WAITING: _ClassVar[Cancellation.Scope]
+        RUNNING: _ClassVar[Cancellation.Scope]
+        STREAM: _ClassVar[Cancellation.Scope]
+    WAITING: Cancellation.Scope
+    RUNNING: Cancellation.Scope
+    STREAM: Cancellation.Scope
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    scope: Cancellation.Scope
+    session: int
+    run: int
+    def __init__(self, ids: _Optional[_Iterable[str]] = ..., scope: _Optional[_Union[Cancellation.Scope, str]] = ..., session: _Optional[int] = ..., run: _Optional[int] = ...) -> None: ...
+
+class Credit(_message.Message):
+    __slots__ = ("id", "read", "session", "run")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    read: int
+    session: int
+    run: int
+    def __init__(self, id: _Optional[str] = ..., read: _Optional[int] = ..., session: _Optional[int] = ..., run: _Optional[int] = ...) -> None: ...
+
+class Receipt(_message.Message):
+    __slots__ = ("received", "seen")
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
+    received: int
+    seen: int
+    def __init__(self, received: _Optional[int] = ..., seen: _Optional[int] = ...) -> None: ...
+
+class Confirmation(_message.Message):
+    __slots__ = ("caller", "reply_to", "stream", "receipt")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    caller: str
+    reply_to: str
+    stream: int
+    receipt: Receipt
+    def __init__(self, caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., stream: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+
+class Lookup(_message.Message):
+    __slots__ = ("names", "caller", "reply_to", "resumes")
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    REPLY_TO_FIELD_NUMBER: _ClassVar[int]
+    RESUMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    caller: str
+    reply_to: str
+    resumes: bool
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., resumes: bool = ...) -> None: ...
+
+class CallStates(_message.Message):
+    __slots__ = ("states",)
+    class StatesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    STATES_FIELD_NUMBER: _ClassVar[int]
+    states: _containers.ScalarMap[str, str]
+    def __init__(self, states: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class CallProgress(_message.Message):
+    __slots__ = ("id", "run", "progress")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    run: int
+    progress: _cloudburst_pb2.Progress
+    def __init__(self, id: _Optional[str] = ..., run: _Optional[int] = ..., progress: _Optional[_Union[_cloudburst_pb2.Progress, _Mapping]] = ...) -> None: ...
+
+class Answers(_message.Message):
+    __slots__ = ("caller", "stream", "number", "progress", "ids", "values")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    caller: str
+    stream: int
+    number: int
+    progress: _containers.RepeatedCompositeFieldContainer[CallProgress]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    values: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, caller: _Optional[str] = ..., stream: _Optional[int] = ..., number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class Run(_message.Message):
+    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
+    CODES_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    first: int
+    header: bytes
+    functions: _containers.RepeatedScalarFieldContainer[str]
+    codes: _containers.RepeatedScalarFieldContainer[int]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    arguments: _containers.RepeatedScalarFieldContainer[bytes]
+    receipt: Receipt
+    oldest: int
+    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ...) -> None: ...
+
+class Outcome(_message.Message):
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored")
+    class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        DONE: _ClassVar[Outcome.Kind]
+        FAILED: _ClassVar[Outcome.Kind]
+        MAY_RETRY: _ClassVar[Outcome.Kind]
+        CANCELLED: _ClassVar[Outcome.Kind]
+        NOT_RUN: _ClassVar[Outcome.Kind]
+        RETURNED: _ClassVar[Outcome.Kind]
+        NOT_SHARED: _ClassVar[Outcome.Kind]
+        INVALID: _ClassVar[Outcome.Kind]
+    DONE: Outcome.Kind
+    FAILED: Outcome.Kind
+    MAY_RETRY: Outcome.Kind
+    CANCELLED: Outcome.Kind
+    NOT_RUN: Outcome.Kind
+    RETURNED: Outcome.Kind
+    NOT_SHARED: Outcome.Kind
+    INVALID: Outcome.Kind
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    run: int
+    kind: Outcome.Kind
+    value: bytes
+    error: str
+    function: str
+    lattice_type: int
+    stored: bytes
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ...) -> None: ...
+
+class Report(_message.Message):
+    __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    MISSED_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    progress: _containers.RepeatedCompositeFieldContainer[CallProgress]
+    runs: _containers.RepeatedScalarFieldContainer[int]
+    values: _containers.RepeatedScalarFieldContainer[bytes]
+    outcomes: _containers.RepeatedCompositeFieldContainer[Outcome]
+    missed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ...) -> None: ...
