@@ -214,6 +214,7 @@ class Components:
             resume=self.events.add,
             unlocked=self.unlocked,
         )
+        self.library.completed = self.runner.completed
 
     def _on_async_change(self) -> None:
         self.reports.status()

@@ -208,7 +208,9 @@ class ExecutorUpdates:
     def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
         """An executor's process has ended; `will_restart` says whether Ray restarts it. `pid` may be 0."""
         executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
-        self._owner.sessions.on_died(address, pid, now)
+        # Only the successor knows which of several runs has started. On a busy machine it may take longer.
+        if not will_restart or executor is None or len(executor.runs) <= 1:
+            self._owner.sessions.on_died(address, pid, now)
         if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
             executor.awaiting_status = (
                 True  # the next process was faster than Ray: only the Policy starts anew

@@ -169,14 +169,16 @@ class Runner:
             if not request.header.dag and request.header.fields.stream:
                 self._generators.send(request, result)
                 return []
-            result = (
-                list(result)
-                if type(result) is GeneratorType
-                else self._async_calls.wait_for(_awaited(result))
-            )
+            result = self.completed(result)
         except BaseException as error:
             return Failed(error)
         return WholeTuple(result) if type(result) is tuple else result
+
+    def completed(self, result: Any) -> Any:
+        """Return the items of a generator, the result of a coroutine, and other results as they are."""
+        if type(result) not in UNFINISHED:
+            return result
+        return list(result) if type(result) is GeneratorType else self._async_calls.wait_for(_awaited(result))
 
     async def _in_loop(self, request: RunRequest, unfinished: Any) -> Any:
         with spans.of_run(request.function, request.header.traceparent, True) as on_error:

@@ -58,8 +58,8 @@ class UserLibrary:
         self._send = send
         self._inbox = inbox
         self._receive = receive
-        self.completed = True
-        """Generators and async functions look for this attribute: original executors cannot run them."""
+        self.completed: Callable[[Any], Any] = lambda result: result
+        """Returns the items of a generator, or the result of a coroutine. Steps of DAGs use it."""
 
     def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
         """Return the value of a key, or None. For a list of keys, return a dictionary.
