@@ -38,7 +38,8 @@ install = $(UV) pip install --python $(1)/bin/python $(call locked,$(2)) $(3) ||
 install-project = $(1)/bin/python -m pip install --quiet --no-deps --no-build-isolation \
 	--config-settings editable_mode=compat --editable .
 
-JOBS ?= 2
+# Many tests wait for other processes, so two cores have time for three at once.
+JOBS ?= 3
 
 LOCAL_VENV := .venv-local-mode
 LOCAL_TESTS := tests/local_mode tests/core/calls/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py

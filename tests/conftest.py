@@ -1,4 +1,4 @@
-"""Fixtures for all tests, and how the tests are divided among several processes (`pytest -n 2`)."""
+"""Fixtures for all tests, and how the tests are divided among several processes (`pytest -n 3`)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
 
@@ -21,18 +22,31 @@ settings.load_profile("busy")
 
 BY_FILE = ("cli", "client", "cluster", "control", "faults", "ingress", "nodes", "observe")
 """Folders whose files can run at the same time, since they share neither a cluster nor an address."""
+SECOND_GROUP = ("tests/system/test_http", "tests/system/test_one_port", "tests/system/web_page")
+"""These tests get a group of their own, because one process would need too long for all of `tests/system`."""
 FIRST = (
     # The longest, so that none of them runs alone at the end.
     "tests/system",
+    SECOND_GROUP[0],
     "tests/programs",
-    "tests/cli/test_cli.py",
-    "tests/nodes/test_reservations.py",
     "tests/nodes/test_elastic.py",
+    "tests/cli/test_cli.py",
+    "tests/cluster/launch/test_own_group.py",
     "tests/nodes/test_placed.py",
     "tests/faults/test_kills.py",
+    "tests/nodes/test_reservations.py",
+    "tests/faults/test_neighbours.py",
+    "tests/nodes/test_elastic_limits.py",
+    "tests/cli/test_container.py",
     "tests/cluster/test_group.py",
     "tests/cluster/test_authentication.py",
     "tests/test_demo.py",
+    "tests/test_notebook.py",
+    "tests/kvs",
+    "tests/executor",
+    "tests/wire",
+    "tests/ingress/test_floods.py",
+    "tests/fuzz",
     "tests/sim",
     "tests/faults/test_simulated.py",
 )
@@ -48,11 +62,26 @@ def logging_kept() -> Iterator[None]:
     own.setLevel(before[1])
 
 
+@pytest.fixture(scope="module")
+def without_extras() -> Iterator[None]:
+    with extras_hidden():
+        yield
+
+
 def part(nodeid: str) -> str:
     """Return the file or folder whose tests must run in one process: they share a cluster or addresses."""
+    if nodeid.startswith(SECOND_GROUP):
+        return SECOND_GROUP[0]
     file = PurePosixPath(nodeid.partition("::")[0])
     by_file = file.parts[1] in BY_FILE
     return str(file if by_file else PurePosixPath(*file.parts[:2]))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):
+        # Linux divides the cores among sessions, and each actor has one. In a common session, all processes
+        # of pytest together would get as much as one actor.
+        os.setsid()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -72,6 +72,8 @@ class Forwarder:
                     near.close()
                     continue
                 self._open += near, far
+                for end in (near, far):  # otherwise small messages wait 40 ms for an acknowledgement
+                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 for ends in ((near, far), (far, near)):
                     threading.Thread(target=_copy, args=ends, daemon=True).start()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -18,13 +19,15 @@ import ray
 from click.testing import CliRunner, Result
 
 import ray_sched
-from ray_sched.cli import starting
+from ray_sched.cli import group_status, starting
 from ray_sched.cli.main import main
 from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, left_behind, run, runs
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("without_extras")
 
 HOST, NEIGHBOUR = "127.0.5.43", "127.0.5.48"
 
@@ -118,6 +121,23 @@ def test_up_warns_if_others_can_reach_a_group_without_keys(
     config = Config(host=host).replace(**{"security.curve": curve})
     starting.Progress(config, detached=False).show({"ready": host})
     assert ("can run code here; set security.curve" in capsys.readouterr().err) == warns
+
+
+def test_ctrl_c_ends_a_watch_at_any_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt_each_step(state: object) -> str:
+        sys.setprofile(lambda *_: signal.raise_signal(signal.SIGINT))
+        return "the tables"
+
+    monkeypatch.setattr(group_status, "attached", contextlib.nullcontext)
+    monkeypatch.setattr(group_status, "of_group", lambda group: {})
+    monkeypatch.setattr(group_status, "as_tables", interrupt_each_step)
+    handler = signal.getsignal(signal.SIGINT)
+    try:
+        result = CliRunner().invoke(main, ["status", "--watch"])
+    finally:
+        sys.setprofile(None)
+        signal.signal(signal.SIGINT, handler)
+    assert (result.exit_code, result.stdout) == (130, "the tables\n")
 
 
 def write_detached(host: str, group: str, ray_address: str) -> Path:

@@ -24,6 +24,7 @@ USER = ["unshare", "--user", "--map-user=12345"]
 
 
 @pytest.mark.cluster
+@pytest.mark.usefixtures("without_extras")
 def test_a_group_runs_in_a_container(tmp_path: Path) -> None:
     command = [*CONTAINER, SETUP, "sh", *USER]
     if subprocess.run([*command, "true"], check=False, capture_output=True).returncode:

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module", autouse=True)
-def cluster() -> Iterator[str]:
+def cluster(without_extras: None) -> Iterator[str]:
     with local_cluster() as address:
         yield address
 
@@ -119,7 +119,7 @@ def test_a_start_raises_the_error_of_an_actor_and_leaves_nothing(
     config: Config, policy: type[standins.StandIn], message: str
 ) -> None:
     with pytest.raises(PortTakenError) as caught:
-        Group.start(config, parts=standins.parts(policy))
+        Group.start(config, parts=standins.parts(standins.StandIn, policy, standins.Ingress))
     assert str(caught.value) == message
     assert config.host not in names.roles_by_group()
 

@@ -32,7 +32,11 @@ SECONDS = float(os.environ.get("SECONDS") or 8)
 WAYS = [True, False] if os.environ.get("SECONDS") else [True]
 """Whether Ray and the command are killed in the end, too. Only `make faults` does both."""
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(SECONDS + 300)]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+    pytest.mark.timeout(SECONDS + 300),
+]
 
 
 @pytest.fixture

@@ -64,7 +64,11 @@ print(times)
 """,
 }
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3 * SECONDS + 300)]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+    pytest.mark.timeout(3 * SECONDS + 300),
+]
 
 
 @pytest.fixture

@@ -127,6 +127,7 @@ class AutoscaledNodes:
                 *(f"--autoscaling-config={file}", f"--port={port}", "--node-ip-address=127.0.0.1"),
                 *("--include-dashboard=false", f"--temp-dir={self._folder.name}/r"),
                 "--object-store-memory=80000000",
+                *("--min-worker-port=0", "--max-worker-port=0"),  # any free ports, beside other clusters
             ],
             env={
                 **os.environ,

@@ -11,6 +11,7 @@ import pytest
 import ray
 
 import ray_sched
+from ray_sched.cli import trace_report
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch import config_loading
@@ -19,7 +20,7 @@ from tests.nodes.clusters import AutoscaledNodes
 from tests.nodes.state import executors, supply
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 ROOT = Path(__file__).parents[2]
 HOST = "127.0.15.11"
@@ -94,3 +95,19 @@ def test_cancelled_calls_leave_no_demand(client: Client) -> None:
     eventually(lambda: supply(HOST)["starting"] == 1, "an executor is wanted")
     assert call.cancel()
     eventually(lambda: not supply(HOST)["starting"] and not supply(HOST)["wanted"], "it is withdrawn")
+
+
+def test_if_ray_can_add_no_node_the_call_says_so(client: Client) -> None:
+    eventually(lambda: not executors(HOST) and not supply(HOST)["starting"], "no executor has a CPU", START_S)
+    taken = ray.util.placement_group([{"CPU": 2}] * 2)
+    assert taken.wait(START_S), "others have all nodes that Ray may start"
+    group, call = Group.attach(HOST), client.submit(pow, 2, 3)
+
+    def why() -> str:
+        return trace_report.as_text(trace_report.gather(call.id, group.why(call.id)))
+
+    eventually(lambda: "Ray has had no room for 1 of them" in why(), "it is explained", details=why)
+    assert supply(HOST)["wanted"] == 1
+    assert not call.done()
+    assert call.cancel()
+    ray.util.remove_placement_group(taken)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack
 from multiprocessing.managers import BaseManager
 from typing import Any
 
@@ -14,8 +15,11 @@ from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
 from tests.local_cluster import local_cluster
+from tests.without_extras import extras_hidden
 
-CONFIG = Config(host="127.0.8.1", start_timeout_s=240.0).replace(
+WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+"""Two of pytest's processes run these tests, each with a group of its own."""
+CONFIG = Config(host=f"127.0.8.{100 + WORKER}", start_timeout_s=240.0).replace(
     # scikit-learn takes long to import on a busy machine.
     **{"executor.count": 3, "executor.load_timeout_s": 60.0, "web.token": "secret"}
 )
@@ -26,7 +30,9 @@ HOST = os.environ.get("ONE_PORT", CONFIG.host)
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[str]:
-    with local_cluster() as address:
+    with ExitStack() as stack:
+        with extras_hidden():
+            address = stack.enter_context(local_cluster())
         yield address
 
 

@@ -159,7 +159,7 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
     assert group.status()[names.WEB]["url"] == f"http://{CONFIG.host}:{CONFIG.web.port}/?token=secret"
     assert http.post("/dags/both", json={"incr": [1]}).json() == 4
     live = next(events(http, "/api/live"))
-    assert (live["group"], live["queue"]["calls"]) == ("127.0.8.1", 0)
+    assert (live["group"], live["queue"]["calls"]) == (CONFIG.host, 0)
     assert {executor["type"] for executor in live["executors"]} == {"CPU"}
     assert live["rates"]["calls_per_s"] > 0
     functions = {function["name"]: function for function in live["functions"]}
@@ -180,7 +180,7 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
 def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> None:
     document = http.get("/openapi.json").json()
     assert document["paths"]["/functions/power"]["post"]["description"] == "Return the power."
-    assert "-d &#x27;[1]&#x27; http://127.0.8.1:8266/functions/power<" in http.get("/docs").text
+    assert f"-d &#x27;[1]&#x27; http://{CONFIG.host}:8266/functions/power<" in http.get("/docs").text
     schema = schemathesis.openapi.from_dict(document).include(path_regex="anything|/dags/both|/calls/{id}$")
     for found in schema.get_all_operations():
 

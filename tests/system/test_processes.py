@@ -89,7 +89,7 @@ def test_no_log_has_the_text_of_an_error(group: Group, client: Client, scheduler
         ray.get(scheduler.call.remote("fails", "canary-7f3d19"), timeout=WAIT_S)
     folder = Path(ray._private.worker.global_worker.node.get_session_dir_path()) / "logs"
     logs = {file: file.read_text(errors="replace") for file in folder.rglob("*") if file.is_file()}
-    assert any("group=127.0.8.1" in text for text in logs.values()), "these are not the logs"
+    assert any(f"group={CONFIG.host}" in text for text in logs.values()), "these are not the logs"
     assert not [file.name for file, text in logs.items() if "canary" in text]
 
 

@@ -14,7 +14,7 @@ from tests.system.conftest import CONFIG
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("host", [CONFIG.host, f"{CONFIG.host}:{RELAY}"])
+@pytest.mark.parametrize("host", [CONFIG.host, f"{CONFIG.host}:{RELAY}"], ids=["direct", "relay"])
 def test_a_client_works_without_the_calls_of_linux(group: Group, host: str) -> None:
     command = [sys.executable, "-m", "tests.without_linux", host]
     program = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -6,7 +6,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import time
+import venv
 
 import httpx
 import pytest
@@ -44,17 +46,29 @@ if "WITHOUT" in os.environ:
 """
 
 
+def small_environment(folder):
+    """Return the Python of an environment that only refers to the packages of this one.
+
+    Ray copies the whole environment for a kind with `pip`.
+    """
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/python*/site-packages")
+    (packages / "others.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})")
+    return str(folder / "bin" / "python")
+
+
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path_factory.mktemp("state")))
         patch.delenv("OMP_NUM_THREADS", raising=False)
-        patch.setenv("RUNTIME_ENV_RETRY_TIMES", "1")  # Ray copies the whole environment for each try
+        patch.setenv("RUNTIME_ENV_RETRY_TIMES", "1")
         site = tmp_path_factory.mktemp("site")
         (site / "sitecustomize.py").write_text(SITE)
         settings = {"executor": {"kinds": KINDS, "gpu_count": 2}, "web.arguments": "hidden"}
         with pytest.MonkeyPatch.context() as surroundings:
             surroundings.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+            surroundings.setattr(sys, "executable", small_environment(tmp_path_factory.mktemp("environment")))
             for name, value in SURROUNDINGS.items():
                 surroundings.setenv(name, value)
             before = dict(os.environ)
@@ -181,6 +195,7 @@ def test_an_async_function_that_blocks_is_stopped_too(client):
     assert client.submit(abs, -1).result(60) == 1
 
 
+@pytest.mark.usefixtures("without_extras")
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "program"\nversion = "1"\n')

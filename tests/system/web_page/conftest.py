@@ -40,7 +40,7 @@ def browser() -> Iterator[Browser]:
         end("there is no browser: apt-get install chromium")
     expect.set_options(timeout=1000 * WAIT_S)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=found)
+        browser = playwright.chromium.launch(executable_path=found, args=["--disable-gpu"])
         yield browser
         browser.close()
 
