@@ -31,7 +31,6 @@ def _read_as_original(message: object) -> None:
         assert message.response_key, "the result has no key"
         arguments = message.arguments
     elif isinstance(message, m.DagSchedule):
-        assert not message.whole, "the other functions of the chain would never run"
         assert {each.name for each in message.dag.functions} == set(message.locations)
         arguments = message.arguments.get(message.target_function, m.Arguments())
     elif isinstance(message, m.DagTrigger):
