@@ -1,4 +1,4 @@
-"""What a call costs from its request's bytes to the messages for its executors, without a socket.
+"""What a call costs from its request's bytes to the messages for its executors, without any I/O.
 
     python -m benchmarks.decisions
 
@@ -10,70 +10,65 @@ from __future__ import annotations
 import random
 import sys
 import timeit
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.calls.destination import of_one_shot, without_continuation
-from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.calls.original_messages import OriginalCall, split
+from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
-from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, parse
+from ray_sched.wire.internal_pb2 import ThreadStatus
 
 LENGTHS: Final = (1, 3, 10)
+NAMES: Final = [f"f{number}" for number in range(max(LENGTHS))]
 EXECUTORS: Final = 3
 CALLS: Final = 200
 RUNS: Final = 60
 
 
-def group(names: list[str]) -> tuple[ExecutorTable, Dispatcher]:
-    policy = PolicyConfig(max_recent_calls=0)
-    table = ExecutorTable(Config(policy=policy).replace(**{"scheduler.executor_timeout_s": 1e9}))
+def group(is_ours: bool) -> CallOwner:
+    """Return an owner whose executors have room for all calls of a run."""
+    config = Config(policy=PolicyConfig(max_recent_calls=0))
+    table = ExecutorTable(config, places_calls=True)
+    owner = CallOwner(config, table, load_policy(config.policy), random.Random(1), 1, 1.6e9)
     for tid in range(EXECUTORS):
-        table.on_status(Status("10.0.0.1", tid, tuple(names)), 0.0)
-    plans = {f"{length}": plan_of(payloads.chain_of(f"{length}", names[:length])) for length in LENGTHS}
-    return table, Dispatcher(table, plans, load_policy(policy), random.Random(1), Arrivals())
+        table.on_status(Status("10.0.0.1", tid, tuple(NAMES), takes_runs=is_ours), 1.0)
+        if is_ours:
+            owner.on_status(("10.0.0.1", tid), ThreadStatus(running=True, session=1), 1.0)
+    for length in LENGTHS:
+        owner.dispatcher.plans[f"{length}"] = plan_of(payloads.chain_of(f"{length}", NAMES[:length]))
+    for name in NAMES:
+        table.set_run_time(name, 1)
+    return owner
+
+
+def measure(message: OriginalCall, is_ours: bool) -> float:
+    """Return the seconds for `CALLS` calls."""
+    owner, body, kind = group(is_ours), message.SerializeToString(), type(message)
+
+    def call() -> bytes:
+        id = owner.new_id()
+        header, arguments = split(parse(kind, body), body)
+        owner.submit(header, [id], [arguments], 1.0)
+        return accepted(id)
+
+    seconds = timeit.timeit(call, number=CALLS)
+    if owner.dispatcher.sent != CALLS:
+        raise RuntimeError(f"only {owner.dispatcher.sent} of {CALLS} calls were sent")
+    return seconds
 
 
 def main() -> None:
-    names = [f"f{number}" for number in range(max(LENGTHS))]
-    table, dispatcher = group(names)
-    _, for_original = group(names)
-    one_shot = cb.FunctionCall(name="f0").SerializeToString()
-
-    def call() -> bytes:
-        asked = parse(cb.FunctionCall, one_shot)
-        response_id, _ = dispatcher.place(asked, 1.0)
-        of_one_shot(asked, response_id)
-        return accepted(response_id)
-
-    def call_dag(dispatcher: Dispatcher, request: bytes) -> bytes:
-        asked = parse(cb.DagCall, request)
-        response_id, _ = dispatcher.place_dag(asked, 1.0, 1.6e9)
-        without_continuation(asked, response_id)
-        return accepted(response_id)
-
-    kinds: dict[str, Callable[[], object]] = {"one-shot": call}
+    kinds: dict[str, tuple[OriginalCall, bool]] = {"one-shot": (cb.FunctionCall(name="f0"), True)}
     for length in LENGTHS:
-        request = cb.DagCall(name=f"{length}").SerializeToString()
-        kinds[f"chain of {length}"] = partial(call_dag, dispatcher, request)
-        kinds[f"chain of {length}, original"] = partial(call_dag, for_original, request)
-
-    def measure(kind: Callable[[], object]) -> float:
-        """All executors have run what they were sent, and said so."""
-        for address, executor in table.executors.items():
-            table.on_load(address, executor.sent, 0, 0, 1.0)
-        return timeit.timeit(kind, number=CALLS)
-
-    for name in names:
-        table.set_run_time(name, 1)
-    runs = [{name: measure(kind) for name, kind in kinds.items()} for _ in range(RUNS)]
+        kinds[f"chain of {length}"] = cb.DagCall(name=f"{length}"), True
+        kinds[f"chain of {length}, original"] = cb.DagCall(name=f"{length}"), False
+    runs = [{name: measure(*kind) for name, kind in kinds.items()} for _ in range(RUNS)]
     for name in kinds:
         sys.stdout.write(f"{name:22} {min(run[name] for run in runs) / CALLS * 1e6:6.2f} us\n")
 

@@ -77,7 +77,7 @@ class ElasticNodes:
         change = self._scaling.change(self._group.needed(), placed, now, least=int(least), most=most)
         self._pending += change.start - len(change.withdraw)
         for name in change.leave:
-            self._executors[self._names[name]].leave()
+            self._executors[self._names[name]].set_there(False)
         self._place(now)
         present = sum(executor.is_there for executor in self._executors.values())
         self.timeline.append(Moment(now, change.wanted, present, len(self._nodes), self._group.waiting))
@@ -112,4 +112,4 @@ class ElasticNodes:
 
     def _join(self, address: Address) -> None:
         self._starting.discard(address)
-        self._executors[address].join()
+        self._executors[address].set_there(True)

@@ -1,33 +1,28 @@
-"""A simulated executor: the real queue, with run times that are drawn at random.
+"""A simulated executor: the real queue and sessions, with run times that are drawn at random.
 
-It takes the bytes that the dispatcher makes, and reports as a real executor does.
+It takes the bytes that a scheduler sends, and reports as a real executor does.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ray_sched.core.calls.call_messages import CALL, TRIGGER
-from ray_sched.core.executing.events import (
-    CallArrived,
-    CallRequest,
-    DagRequest,
-    Finished,
-    Loaded,
-    PinArrived,
-    Run,
-    ScheduleArrived,
-    TriggerArrived,
-)
+from ray_sched.core.calls.original_messages import CALL, TRIGGER
+from ray_sched.core.executing.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
+from ray_sched.core.executing.outcomes import Outcomes
+from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest
 from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.references import references_of
 from ray_sched.sim.clock import Clock
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2
+from ray_sched.wire.internal_pb2 import PinFunction, ThreadStatus
+from ray_sched.wire.message_types import RUN
 
 
 class Cache:
@@ -58,33 +53,39 @@ class Cache:
 class Surroundings(Protocol):
     """What an executor needs of its world."""
 
-    def run_time_s(self, number: int, function: str, misses: int) -> float: ...
-    def send(self, address: Address, kind: str, message: bytes) -> None: ...
-    def send_result(self, number: int) -> None: ...
-    def on_report(self, status: Status, load: internal_pb2.ThreadStatus | None) -> None: ...
+    def run_time_s(self, id: str, function: str, misses: int) -> float: ...
+    def send(self, address: Address, kind: str | bytes, message: bytes) -> None: ...
+    def send_answer(self, id: str, answer: bytes) -> None: ...
+    def on_report(self, group: str, status: Status, load: ThreadStatus | None) -> None: ...
     def on_run(self, address: Address, began_s: float, hits: int, misses: int) -> None: ...
 
 
 class SimulatedExecutor:
-    """`reports_load`: it reports its load as ours do. Otherwise it reports as the original executors do."""
+    """It reports to the `groups`. Unless it `is_ours`, it speaks only the original protocol."""
 
     def __init__(
-        self, address: Address, cache: Cache, clock: Clock, world: Surroundings, *, reports_load: bool
+        self,
+        address: Address,
+        groups: Sequence[str],
+        cache: Cache,
+        clock: Clock,
+        world: Surroundings,
+        is_ours: bool,
     ) -> None:
         self.address = address
+        self._groups = groups
         self._cache = cache
         self._clock = clock
         self._world = world
-        never_s = float("inf")  # no message is lost here
-        self._execution = ExecutorQueue(
-            max_functions=0,
-            batch_size=1,
-            schedule_timeout_s=never_s,
-            trigger_timeout_s=never_s,
-            depart_timeout_s=never_s,
-            limit=1_000_000,
+        self._is_ours = is_ours
+        self._queue = ExecutorQueue(
+            max_functions=0, batch_size=1, limit=1_000_000,
+            schedule_timeout_s=math.inf, trigger_timeout_s=math.inf, depart_timeout_s=math.inf,
+        )  # fmt: skip
+        self._outcomes = Outcomes(
+            groups, lambda record: None, iter(range(1, len(groups) + 1)).__next__, 0, clock.now
         )
-        self._load = ExecutorLoad() if reports_load else None
+        self._load = ExecutorLoad()
         self._busy = False
         self._busy_until = clock.now
         self._utilization = Utilization(clock.now)
@@ -92,37 +93,30 @@ class SimulatedExecutor:
         """False while it does not run, in a cluster that grows and shrinks."""
 
     def idle_s(self, now: float) -> float:
-        return 0.0 if self._busy or self._execution.queued else now - self._busy_until
+        return 0.0 if self._busy else now - self._busy_until
 
-    def join(self) -> None:
-        self.is_there, self._busy_until = True, self._clock.now
+    def set_there(self, is_there: bool) -> None:
+        self.is_there, self._busy_until = is_there, self._clock.now
         self.report()
-
-    def leave(self) -> None:
-        self.is_there = False
-        self._world.on_report(Status(*self.address, running=False), None)
 
     def pin(self, function: str) -> None:
-        pin = internal_pb2.PinFunction(name=function)
-        self._execution.handle(PinArrived(pin), self._clock.now)
-        self._execution.next_work()
-        self._execution.handle(Loaded(pin), self._clock.now)
+        pin = PinFunction(name=function)
+        self._queue.handle(PinArrived(pin), self._clock.now)
+        self._queue.next_work()
+        self._queue.handle(Loaded(pin), self._clock.now)
         self.report()
 
-    def receive(self, kind: str, message: bytes) -> None:
-        event: CallArrived | TriggerArrived | ScheduleArrived
-        number = None
-        if kind == CALL:
-            call = cb.FunctionCall.FromString(message)
-            event, number = CallArrived(call, 0), call.number
+    def receive(self, kind: str | bytes, message: bytes) -> None:
+        now = self._clock.now
+        if kind == RUN:
+            for request in self._outcomes.on_run(pb.Run.FromString(message), now):
+                self._queue.add(request)
+        elif kind == CALL:
+            self._queue.add(OriginalRequest.of_call(cb.FunctionCall.FromString(message), 0))
         elif kind == TRIGGER:
-            event = TriggerArrived(cb.DagTrigger.FromString(message))
+            self._queue.handle(TriggerArrived(cb.DagTrigger.FromString(message)), now)
         else:
-            schedule = cb.DagSchedule.FromString(message)
-            event, number = ScheduleArrived(schedule, 0), schedule.number
-        if self._load is not None and number is not None:
-            self._load.arrived(number)
-        self._execution.handle(event, self._clock.now)
+            self._queue.handle(ScheduleArrived(cb.DagSchedule.FromString(message), 0), now)
         self._run_next()
 
     def report_period(self) -> None:
@@ -131,66 +125,65 @@ class SimulatedExecutor:
             self.report(self._utilization.take(self._clock.now))
 
     def report(self, utilization: float = 0.0) -> None:
-        load = None
-        if self._load is not None:
-            load = internal_pb2.ThreadStatus(has_load=True)
-            self._load.fill(load, lambda: self._execution.queued + self._busy, self._clock.now)
-            self._report_when_due()
-        self._world.on_report(Status(*self.address, self._execution.functions, utilization), load)
+        status = Status(
+            *self.address, self._queue.functions, utilization, self.is_there, takes_runs=self._is_ours
+        )
+        if not self._is_ours:
+            for group in self._groups:
+                self._world.on_report(group, status, None)
+            return
+        load = ThreadStatus(running=self.is_there, busy=utilization)
+        self._load.fill(load, lambda: self._queue.queued + self._busy, self._clock.now)
+        for group, of_session in self._outcomes.take(self._clock.now):
+            self._world.on_report(
+                group, status, ThreadStatus.FromString(load.SerializeToString() + of_session)
+            )
+        if (due_at := self._load.due_at) is not None:
+            self._clock.at(due_at, self._repeat_report, due_at)
 
-    def _report_when_due(self) -> None:
-        due_at = None if self._load is None else self._load.due_at
-        if due_at is not None:
-            self._clock.at(due_at, self._report_if_due, due_at)
-
-    def _report_if_due(self, due_at: float) -> None:
-        if self._load is not None and self._load.due_at == due_at and self.is_there:
+    def _repeat_report(self, due_at: float) -> None:
+        if self._load.due_at == due_at and self.is_there:
             self.report()
 
     def _run_next(self) -> None:
-        if self._busy or not isinstance(run := self._execution.next_work(), Run):
+        if self._busy or not isinstance(run := self._queue.next_work(), Run):
             return
-        self._busy = True
-        (request,) = run.requests
-        functions, arguments = [run.function], request.arguments
-        if isinstance(request, DagRequest) and request.schedule.whole:
-            functions = [function.name for function in request.schedule.dag.functions]
-            arguments = [value for given in request.schedule.arguments.values() for value in given.values]
-        hits, misses = self._cache.read(references_of(arguments))
-        self._utilization.begin(self._clock.now)
-        run_times_s = {
-            name: self._world.run_time_s(_number(request), name, 0 if position else misses)
-            for position, name in enumerate(functions)
-        }
-        self._clock.after(
-            sum(run_times_s.values()), self._end, run, run_times_s, self._clock.now, hits, misses
-        )
+        self._busy, now, (request,) = True, self._clock.now, run.requests
+        hits, misses = self._cache.read(references_of(request.arguments().values))
+        self._utilization.begin(now)
+        run_times_s, ends_at = dict[str, float](), now
+        for name in request.header.functions:
+            run_s = run_times_s[name] = self._world.run_time_s(request.id, name, 0 if run_times_s else misses)
+            if self._is_ours and run_s > (late_s := self._load.late_after_s(name)):
+                self._clock.at(ends_at + late_s, self._return_calls)
+            ends_at += run_s
+        self._clock.at(ends_at, self._end, request, run_times_s, now, hits, misses)
 
-    def _end(self, run: Run, run_times_s: dict[str, float], began_s: float, hits: int, misses: int) -> None:
-        self._utilization.end(self._clock.now)
-        self._busy, self._busy_until = False, self._clock.now
+    def _return_calls(self) -> None:
+        self._load.is_late = True
+        for request in self._queue.take_not_started():
+            self._outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+        self.report()
+
+    def _end(
+        self, request: RunRequest, run_times_s: dict[str, float], began_s: float, hits: int, misses: int
+    ) -> None:
+        now = self._busy_until = self._clock.now
+        self._utilization.end(now)
+        self._busy = self._load.is_late = False
         self._world.on_run(self.address, began_s, hits, misses)
-        (request,) = run.requests
-        sinks = []
-        if isinstance(request, DagRequest) and not request.schedule.whole:
-            schedule = request.schedule
-            sinks = [link.sink for link in schedule.dag.connections if link.source == request.function]
-            for sink in sinks:
-                ip, _, tid = schedule.locations[sink].rpartition(":")
-                trigger = cb.DagTrigger(id=schedule.id, target_function=sink, source=request.function)
+        if request.owner is not None:
+            self._outcomes.succeed(request, b"")
+        elif isinstance(request, DagRequest) and request.sinks:
+            for sink, place in request.sinks:
+                ip, _, tid = place.rpartition(":")
+                trigger = cb.DagTrigger(id=request.id, target_function=sink, source=request.function)
                 self._world.send((ip, int(tid)), TRIGGER, trigger.SerializeToString())
-        if not sinks:
-            self._world.send_result(_number(request))
-        self._execution.handle(Finished(run, (True,)), self._clock.now)
-        if self._load is not None:
-            for function, seconds in run_times_s.items():
-                self._load.ran(function, seconds, self._clock.now)
-            self._report_when_due()
-        elif isinstance(request, CallRequest):
+        else:
+            self._world.send_answer(request.id, b"")
+        for function, seconds in run_times_s.items():
+            self._load.ran(function, seconds, now)
+        is_due = self._load.due_at == now or not self._queue.queued
+        if is_due if self._is_ours else not request.header.dag:
             self.report()
         self._run_next()
-
-
-def _number(request: CallRequest | DagRequest) -> int:
-    """Return the call's number in the simulation, which clients use as the key for the result."""
-    return int(request.schedule.output_key if isinstance(request, DagRequest) else request.call.response_key)

@@ -1,4 +1,4 @@
-"""A simulated scheduler group: the real table and dispatcher, and what a group does periodically.
+"""A simulated scheduler group: the real owner of calls, and what a group does periodically.
 
 Its single thread handles one message after the other. Each takes as long as the scenario says, and delays the
 next.
@@ -6,52 +6,49 @@ next.
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ray_sched.config import Config
-from ray_sched.core.calls.dispatch import Dispatched, Dispatcher
-from ray_sched.core.catalog.dag_plans import Plan, plan_of
+from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import needed_by_calls
 from ray_sched.core.policies import load_policy
-from ray_sched.core.stats.arrivals import Arrivals
-from ray_sched.errors import RaySchedError, RefusedError
 from ray_sched.sim.clock import Clock
+from ray_sched.sim.simulated_executor import Surroundings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import MAX_THREADS
-
-Call = cb.FunctionCall | cb.DagCall
 
 
 class SimulatedGroup:
     """`stored_dags` are the DAGs in the key-value store, by name."""
 
     def __init__(
-        self, config: Config, stored_dags: Mapping[str, cb.Dag], clock: Clock, rng: random.Random
+        self,
+        config: Config,
+        stored_dags: Mapping[str, cb.Dag],
+        clock: Clock,
+        world: Surroundings,
+        rng: random.Random,
     ) -> None:
         self.busy_s = 0.0
         """How long the thread has worked, and will work on the messages that are waiting."""
         self._clock = clock
+        self._world = world
         self._stored_dags = stored_dags
-        self._free_at_s = 0.0
-        self.table = ExecutorTable(config)
-        self._arrivals = Arrivals()
-        self._plans: dict[str, Plan] = {}
-        self._dispatcher = Dispatcher(
-            self.table,
-            self._plans,
-            load_policy(config.policy),
-            rng,
-            self._arrivals,
-            refuses_when_overloaded=config.policy.overload == "refuse",
-            ingress=rng.getrandbits(32),
-        )
+        self._free_at_s, self._wakes_at_s = 0.0, math.inf
+        self.table = ExecutorTable(config, places_calls=True)
+        self._owner = CallOwner(config, self.table, load_policy(config.policy), rng, rng.getrandbits(32), 1e9)
+        self._dispatcher = self._owner.dispatcher
+        self._plans = self._dispatcher.plans
 
     def create(self, dag: cb.Dag) -> None:
         self._plans[dag.name] = plan_of(dag)
@@ -79,25 +76,33 @@ class SimulatedGroup:
         """Let calls wait while no executor runs: one will start."""
         self._dispatcher.to_add[CPU] = ""
 
-    def dispatch(self, call: Call) -> Dispatched | None:
-        """Send a call to executors, or queue it. Returns None if it is refused."""
-        now = self._clock.now
-        try:
-            if isinstance(call, cb.DagCall):
-                return self._dispatcher.place_dag(call, now, now)
-            return self._dispatcher.place(call, now)
-        except RefusedError:
-            return None
+    def submit(self, header: Header, id: str, arguments: bytes) -> None:
+        if self._owner.submit(header, [id], [arguments], self._clock.now):
+            self._world.send_answer(id, b"refused")
+        self._flush()
 
-    def on_status(self, status: Status, load: internal_pb2.ThreadStatus | None) -> Iterator[Dispatched]:
-        """Handle a status. Yields the queued calls that can now be sent."""
-        now = self._clock.now
-        self.table.on_status(status, now)
+    def on_status(self, status: Status, load: internal_pb2.ThreadStatus | None) -> None:
+        self.table.on_status(status, self._clock.now)
         if load is not None:
-            self._dispatcher.on_load(status.address, load, now)
-        while (found := self._dispatcher.next_waiting(now)) is not None:
-            assert not isinstance(found[1], RaySchedError), found[1]
-            yield found[1]
+            self._owner.on_status(status.address, load, self._clock.now)
+        self._flush()
+
+    def _flush(self) -> None:
+        """Send the calls for which there is room, and the answers. Nothing is stored."""
+        now, effects, ahead = self._clock.now, self._owner.effects, self.table.ahead
+        while self._dispatcher.send_waiting(now):
+            pass
+        for address, message, message_type in effects.to_executors:
+            self._world.send(address, message_type, message)
+        for executor, port, message in effects.to_originals:
+            self._world.send(executor.address, port, message)
+        for _, (id, answer) in effects.to_callers:
+            self._world.send_answer(id.decode(), answer)
+        effects.to_executors, effects.to_originals, effects.to_callers, effects.writes = [], [], [], []
+        self._owner.table.records.clear()
+        if ahead and self.waiting and not now < self._wakes_at_s <= ahead[0][0]:
+            self._wakes_at_s = ahead[0][0]
+            self._clock.at(self._wakes_at_s, self._flush)
 
     def gossip(self) -> internal_pb2.SchedulerStatus:
         """Return the message to the other groups."""
@@ -114,4 +119,7 @@ class SimulatedGroup:
         now = self._clock.now
         self.table.age(now)
         self.table.remove_silent(now)
-        self._arrivals.take()
+        self._owner.tick(now)
+        self._owner.handed_over.expire(now, lambda address: False)
+        self._dispatcher.arrivals.take()
+        self._flush()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ray_sched.config import Config
-from ray_sched.core.calls.dispatch import Dispatched
+from ray_sched.core.calls.call import Header
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
@@ -17,10 +17,11 @@ from ray_sched.sim.elastic import PERIOD_S, ElasticNodes
 from ray_sched.sim.outcome import SimulationResult
 from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.simulated_executor import Cache, SimulatedExecutor
-from ray_sched.sim.simulated_group import Call, SimulatedGroup
+from ray_sched.sim.simulated_group import SimulatedGroup
 from ray_sched.sim.traffic import Arrival, arrivals
+from ray_sched.wire import answer_forms, internal_pb2
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2
 
 SETTLE_S = 1.0
 """Seconds before the first call, in which executors report and groups gossip."""
@@ -42,33 +43,32 @@ class World:
         self._network_s = scenario.network_ms / 1e3
         self._rng = random.Random(f"{scenario.seed}/world")
         self._traffic = arrivals(scenario)
-        self._calls: dict[int, Arrival] = {}
+        self._calls: dict[str, Arrival] = {}
         self._values: dict[str, cb.Value] = {}
         self._positions = {
             name: position for functions in scenario.function_names for position, name in enumerate(functions)
         }
         dags = {f"d{dag}": _chain(f"d{dag}", names) for dag, names in enumerate(scenario.function_names)}
+        is_dag = scenario.call == "dag"
+        self._headers = [
+            Header(pb.CallHeader(name=name, is_dag=is_dag, reply_to="client").SerializeToString())
+            for name in (dags if is_dag else [functions[0] for functions in scenario.function_names])
+        ]
         self._groups = [
-            SimulatedGroup(
-                config,
-                dags,
-                self._clock,
-                random.Random(f"{scenario.seed}/picks/{number}"),
-            )
+            SimulatedGroup(config, dags, self._clock, self, random.Random(f"{scenario.seed}/picks/{number}"))
             for number in range(scenario.schedulers)
         ]
         for group, dag in zip(itertools.cycle(self._groups), dags.values(), strict=False):
             group.create(dag)
         ips = [f"10.{node // 65536}.{node // 256 % 256}.{node % 256}" for node in range(scenario.nodes)]
         self._caches = {ip: Cache(scenario.cache_keys) for ip in ips}
-        self._owners = dict(zip(ips, itertools.cycle(self._groups), strict=False))
-        """The group that owns each node."""
         self._executors: dict[Address, SimulatedExecutor] = {}
+        names = [str(number) for number in range(scenario.schedulers)]
         for number in range(scenario.executors):
-            ip = ips[number // scenario.per_node]
-            address = (ip, number % scenario.per_node)
-            self._executors[address] = SimulatedExecutor(
-                address, self._caches[ip], self._clock, self, reports_load=scenario.reports == "load"
+            node, tid = divmod(number, scenario.per_node)
+            ip, groups = ips[node], names if scenario.statuses == "all" else [names[node % len(names)]]
+            self._executors[ip, tid] = SimulatedExecutor(
+                (ip, tid), groups, self._caches[ip], self._clock, self, scenario.reports == "load"
             )
         self._outcome = SimulationResult(self._executors, scenario.warm_up_s, scenario.duration_s)
         self._elastic: ElasticNodes | None = None
@@ -103,29 +103,29 @@ class World:
             for number in rng.sample(holders, len(holders)):
                 executors[number].pin(function)
 
-    # --- called by executors ---
+    # --- called by executors and groups ---
 
-    def run_time_s(self, number: int, function: str, misses: int) -> float:
-        scenario = self._scenario
-        service_s = self._calls[number].service_s[self._positions[function]]
+    def run_time_s(self, id: str, function: str, misses: int) -> float:
+        scenario, call = self._scenario, self._calls.get(id)  # its group may have given it up
+        service_s = call.service_s[self._positions[function]] if call else 0.0
         return service_s + (scenario.overhead_ms + misses * scenario.miss_ms) / 1e3
 
-    def send(self, address: Address, kind: str, message: bytes) -> None:
+    def send(self, address: Address, kind: str | bytes, message: bytes) -> None:
         self._clock.after(self._network_s, self._executors[address].receive, kind, message)
 
-    def send_result(self, number: int) -> None:
-        self._clock.after(self._network_s, self._on_result, number)
+    def send_answer(self, id: str, answer: bytes) -> None:
+        """Results are empty here, and errors count as refusals."""
+        if not answer.startswith(answer_forms.WATCH):
+            self._clock.after(self._network_s, self._on_answer, id, answer)
 
-    def on_report(self, status: Status, load: internal_pb2.ThreadStatus | None) -> None:
-        """Send a status to the groups to which the executor reports."""
-        cost_s = self._scenario.status_cost_us / 1e6
-        for group in self._groups if self._scenario.statuses == "all" else [self._owners[status.ip]]:
-            self._clock.after(self._network_s, group.work, cost_s, self._on_status, group, status, load)
+    def on_report(self, group: str, status: Status, load: internal_pb2.ThreadStatus | None) -> None:
+        to, cost_s = self._groups[int(group)], self._scenario.status_cost_us / 1e6
+        self._clock.after(self._network_s, to.work, cost_s, to.on_status, status, load)
 
     def on_run(self, address: Address, began_s: float, hits: int, misses: int) -> None:
         self._outcome.on_run(address, began_s, self._clock.now, hits, misses)
 
-    # --- clients and groups ---
+    # --- clients ---
 
     def _schedule_next_call(self) -> None:
         call = next(self._traffic, None)
@@ -135,46 +135,28 @@ class World:
     def _call(self, arrival: Arrival) -> None:
         self._schedule_next_call()
         self._outcome.on_arrival(arrival.time_s)
-        number = self._outcome.all_arrivals
-        self._calls[number] = arrival
+        id = str(self._outcome.all_arrivals)
+        self._calls[id] = arrival
         group = self._groups[int(self._rng.random() * len(self._groups))]
-        scenario = self._scenario
-        cost_us = scenario.call_cost_us + scenario.function_cost_us * len(arrival.service_s)
-        message = self._message(number, arrival)
-        self._clock.after(self._network_s, group.work, cost_us / 1e6, self._dispatch, group, number, message)
+        cost_us = self._scenario.call_cost_us + self._scenario.function_cost_us * len(arrival.service_s)
+        call = self._headers[arrival.dag], id, self._arguments(arrival) if arrival.keys else b""
+        self._clock.after(self._network_s, group.work, cost_us / 1e6, group.submit, *call)
 
-    def _message(self, number: int, arrival: Arrival) -> Call:
+    def _arguments(self, arrival: Arrival) -> bytes:
         for key in arrival.keys:
             if key not in self._values:
                 self._values[key] = to_value(CloudburstReference(key))
         arguments = cb.Arguments(values=[self._values[key] for key in arrival.keys])
-        first = self._scenario.function_names[arrival.dag][0]
         if self._scenario.call == "one-shot":
-            return cb.FunctionCall(name=first, arguments=arguments, response_key=str(number))
-        call = cb.DagCall(name=f"d{arrival.dag}", output_key=str(number))
-        if arrival.keys:
-            call.function_args[first].CopyFrom(arguments)
-        return call
+            return arguments.SerializeToString()
+        first = self._scenario.function_names[arrival.dag][0]
+        return cb.DagCall(function_args={first: arguments}).SerializeToString()
 
-    def _dispatch(self, group: SimulatedGroup, number: int, call: Call) -> None:
-        dispatched = group.dispatch(call)
-        if dispatched is None:
-            self._outcome.on_refusal(self._calls.pop(number).time_s)
+    def _on_answer(self, id: str, answer: bytes) -> None:
+        if answer:
+            self._outcome.on_refusal(self._calls.pop(id).time_s)
         else:
-            self._send_all(dispatched)
-
-    def _on_status(
-        self, group: SimulatedGroup, status: Status, load: internal_pb2.ThreadStatus | None
-    ) -> None:
-        for dispatched in group.on_status(status, load):
-            self._send_all(dispatched)
-
-    def _send_all(self, dispatched: Dispatched) -> None:
-        for executor, kind, message in dispatched[1]:
-            self.send(executor.address, kind, message)
-
-    def _on_result(self, number: int) -> None:
-        self._outcome.on_result(self._calls.pop(number).time_s, self._clock.now)
+            self._outcome.on_result(self._calls.pop(id).time_s, self._clock.now)
 
     # --- what happens periodically ---
 

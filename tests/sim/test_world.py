@@ -45,9 +45,9 @@ def test_all_costs_add_to_the_latency() -> None:
         service="constant", service_ms=10, network_ms=2, overhead_ms=1, references=3, skew=0, cache_keys=0,
         miss_ms=5, call_cost_us=4000, function_cost_us=1000, duration_s=20,
     )  # fmt: skip
-    # One executor runs the whole chain: three messages, three runs, and three misses in the first run.
+    # One executor runs the whole chain: four messages, three runs, and three misses in the first run.
     scheduler_s = 0.004 + 3 * 0.001
-    assert outcome.latencies_s[-1] == pytest.approx(3 * 0.002 + 3 * 0.011 + 3 * 0.005 + scheduler_s)
+    assert outcome.latencies_s[-1] == pytest.approx(4 * 0.002 + 3 * 0.011 + 3 * 0.005 + scheduler_s)
     assert outcome.hit_rate == 0
 
 

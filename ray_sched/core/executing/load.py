@@ -12,6 +12,8 @@ REPORT_S: Final = 0.0005
 """A report is due after this much run time: half of what a scheduler sends ahead."""
 REPEATS_S: Final = (0.1, 1.0)
 """An idle executor repeats its report after these times, in case one was lost."""
+LATE_S: Final = 0.05
+"""A function is late if it takes this much longer than usual."""
 CHANGE: Final = 1.5
 """A run time is reported again when it has changed by this factor."""
 OVERHEAD_US: Final = 1.0
@@ -70,6 +72,11 @@ class ExecutorLoad:
 
     def usual_s(self, function: str) -> float:
         return self._usual_us.get(function, LONG_US) / 1e6
+
+    def late_after_s(self, function: str) -> float:
+        """Return the run time after which the calls behind a function go back to their Ingress."""
+        usual_s = self.usual_s(function)
+        return LATE_S + (usual_s if usual_s < LONG_US / 1e6 else 0.0)  # a new or long one has no usual time
 
     def ran(self, function: str, seconds: float, now: float) -> None:
         self._has_run = True

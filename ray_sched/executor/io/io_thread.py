@@ -16,7 +16,6 @@ from typing import Any, Final
 import zmq
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
-from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.executor.code.loaded_functions import PREFIX
 from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged
@@ -108,9 +107,7 @@ class IoThread:
         """Return the calls behind a function that takes much longer than the Ingress expects."""
         parts, running = self._parts, self._run_thread.running
         late = [
-            each
-            for each in running.all.copy()
-            if now - each.began >= BUSY_S + self._expected_s(each.function)
+            each for each in running.all.copy() if now - each.began >= parts.load.late_after_s(each.function)
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
         has_queued = (late or parts.load.async_depth) and (parts.queue.queued or parts.events.queued)
@@ -121,11 +118,6 @@ class IoThread:
                     parts.reports.status()
             finally:
                 parts.lock.release()
-
-    def _expected_s(self, function: str) -> float:
-        """Nothing is sent ahead for a function that is new, or long."""
-        usual_s = self._parts.load.usual_s(function)
-        return usual_s if usual_s < LONG_US / 1e6 else 0.0
 
     def _publish_cached_keys(self) -> None:
         """Store which values are cached on this machine. Schedulers prefer it for calls that use them."""
