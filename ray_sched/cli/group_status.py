@@ -4,7 +4,6 @@ of it."""
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -75,8 +74,10 @@ def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
         "queue": {
             "calls": ingress.get("waiting_calls", 0),
             "oldest_s": ingress.get("oldest_waiting_s", 0.0),
+            "retrying": ingress.get("retrying_calls", 0),
         },
-        "programs": _programs(ingress, answers),
+        "retries": ingress.get("retries", []),
+        "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
         "functions": scheduler.get("functions", []),
         "missing_pins": policy.get("missing_pins", {}),
@@ -90,17 +91,16 @@ def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
     return state
 
 
-def _programs(ingress: dict[str, Any], answers: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
+def _programs(ingress: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the programs that have calls, and how many wait and run."""
     waiting, names = ingress.get("waiting_by_program", {}), ingress.get("program_names", {})
-    runs = [run for answer in answers.values() for run in answer.get("doing", [])]
-    running = Counter(run.get("program", "") for run in runs)
+    running = ingress.get("running_by_program", {})
     return [
         {
             "id": id,
             "name": names.get(id[:-1], "unknown") + (", detached calls" if id.endswith(DETACHED) else ""),
             "waiting": waiting.get(id, 0),
-            "running": running[id],
+            "running": running.get(id, 0),
         }
         for id in sorted({*waiting, *running} - {""})
     ]
@@ -113,6 +113,8 @@ def as_tables(state: dict[str, Any]) -> str:
     waiting = f"{_amount(queue['calls'], 'call')} waiting"
     if queue["calls"]:
         waiting += f", the oldest for {queue['oldest_s']:.1f} s"
+    if queue["retrying"]:
+        waiting += f"; {_amount(queue['retrying'], 'call')} waiting for the next attempt"
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
     executors = [
         (
@@ -127,6 +129,10 @@ def as_tables(state: dict[str, Any]) -> str:
     programs = [
         (program["id"], program["name"], str(program["waiting"]), str(program["running"]))
         for program in state["programs"]
+    ]
+    retries = [
+        (call["id"], call["name"], str(call["attempts"]), f"in {call['next_attempt_in_s']:.1f} s")
+        for call in state["retries"]
     ]
     reservations = [
         (name, word)
@@ -146,6 +152,7 @@ def as_tables(state: dict[str, Any]) -> str:
         (("ACTOR", "STATE"), actors),
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
         (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
+        (("CALL", "OF", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
         (("DAG", "FUNCTIONS"), [(dag["name"], ", ".join(dag["functions"])) for dag in state["dags"]]),
         (("FUNCTION",), [(name,) for name in state["functions"]]),
         (("RESERVATION", "STATE"), reservations),

@@ -105,15 +105,17 @@ class IngressActor:
     def status(self) -> dict[str, Any]:
         return {"pid": os.getpid(), **self._in_loop(self._loop.status)}
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[call_reports.CallReport]:
+    def recent_calls(self, most: int) -> list[call_reports.CallReport]:
         """As `call_reports.recent_calls`."""
-        return self._in_loop(
-            lambda now: call_reports.recent_calls(self._loop.calls.owner, after_unix_s, most, now)
-        )
+        return self._in_loop(lambda now: call_reports.recent_calls(self._loop.calls.owner, most, now))
 
-    def one_call(self, call_id: str) -> call_reports.CallReport | None:
+    def ended_calls(self, after: int) -> tuple[int, list[call_reports.CallReport]]:
+        """As `call_reports.ended_calls`."""
+        return self._in_loop(lambda now: call_reports.ended_calls(self._loop.calls.owner, after, now))
+
+    def one_call(self, name: str) -> call_reports.CallReport | None:
         """As `call_reports.one_call`."""
-        return self._in_loop(lambda now: call_reports.one_call(self._loop.calls.owner, call_id, now))
+        return self._in_loop(lambda now: call_reports.one_call(self._loop.calls.owner, name, now))
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import heapq
 import itertools
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import ARGUMENTS, HELD, PAUSE, QUEUED, SENT, Call, Ended, Sent
+from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, PAUSE, QUEUED, SENT, Call, Ended, Sent
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -19,9 +20,11 @@ from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 
-MAX_QUEUED_SHOWN: Final = 100
+MAX_WAITING_SHOWN: Final = 100
+MAX_RETRIES_SHOWN: Final = 20
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
+_BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
 _EVENTS: Final = {
     events.RETURN: "it waits again",
     events.EXPAND: "its functions become calls of their own",
@@ -37,93 +40,154 @@ class CallReport(NamedTuple):
     id: str
     name: str
     state: str
-    """Waiting, running, done, failed or cancelled; or handed over to original executors, which say no
-    more."""
+    """Waiting, running, done, failed or cancelled; or handed over to original executors, which do not report
+    the end."""
     came_at: float
-    sent_at: float
+    sent_at: float = 0.0
     """When its first attempt began."""
-    ended_at: float
-    attempts: int
-    executors: tuple[str, ...]
+    ended_at: float = 0.0
+    attempts: int = 0
+    """How many have begun."""
+    executors: tuple[str, ...] = ()
     """Those of its latest attempt."""
-    error: str
+    error: str = ""
+    """If it waits for a further attempt, that of the last one."""
+    next_attempt_at: float = 0.0
+    """When its pause ends."""
+    is_dag: bool = False
+    is_json: bool = False
+    """Whether its result is JSON, or BYTES."""
+    awaited_key: str = ""
+    """Where original executors store its result, for as long as the Ingress expects that."""
 
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
     """Return what `ray-sched status` shows of calls."""
-    waiting = owner.dispatcher.waiting
-    calls = [*waiting]
+    waiting, held, sent = owner.dispatcher.waiting, _held(owner), [*_sent(owner)]
+    calls, paused = [*waiting], [call for call in held if call.detail[0] == PAUSE]
     return {
         "waiting_calls": waiting.count,
         "oldest_waiting_s": round(now - min((call.came_at for call in calls), default=now), 3),
-        "held_calls": len({call for _, _, call in owner.timers if call.state == HELD}),
-        "sent_calls": sum(len(session.calls) for session in owner.sessions.by_address.values()),
+        "held_calls": len(held),
+        "sent_calls": len(sent),
+        "retrying_calls": len(paused),
+        "retries": [
+            {
+                "id": call.id,
+                "name": call.header.name,
+                "attempts": call.failures,
+                "next_attempt_in_s": round(max(0.0, call.detail[1] - now), 3),
+            }
+            for call in heapq.nsmallest(MAX_RETRIES_SHOWN, paused, key=lambda call: call.came_at)
+        ],
         "calls_by_function": owner.counts.by_function(waiting),
-        "waiting_by_program": dict(Counter(program_of(call.id) for call in calls)),
+        "waiting_by_program": dict(Counter(program_of(call.id) for call in (*calls, *held))),
+        "running_by_program": dict(Counter(program_of(call.id) for call in sent)),
     }
 
 
-def recent_calls(owner: CallOwner, after_unix_s: float, most: int, now: float) -> list[CallReport]:
-    """Return the latest calls that have come or ended since then, all that run, and the first ones in the
-    queue."""
-    table, after = owner.table, after_unix_s - (time.time() - now)
-    sent = (call for session in owner.sessions.by_address.values() for call in session.calls.values())
+def recent_calls(owner: CallOwner, most: int, now: float) -> list[CallReport]:
+    """Return the calls that have come or ended last, those that run, and the first ones that wait.
+
+    `most` limits each of these.
+    """
+    table = owner.table
+    latest = reversed(table.calls.values()), reversed(table.forgotten), reversed(table.latest_ended)
     found = [
-        *itertools.takewhile(
-            lambda call: call.came_at > after, itertools.islice(reversed(table.calls.values()), most)
-        ),
-        *(call for call in itertools.islice(reversed(table.forgotten), most) if call.events[1] > after),
-        *itertools.islice(sent, most),
-        *itertools.islice(owner.dispatcher.waiting, MAX_QUEUED_SHOWN),
+        *(call for calls in (*latest, _sent(owner)) for call in itertools.islice(calls, most)),
+        *itertools.islice(owner.dispatcher.waiting, MAX_WAITING_SHOWN),
+        *_held(owner, MAX_WAITING_SHOWN),
     ]
-    return _reports(owner, found, now)
+    steps = defaultdict[str, list[Call]](list)
+    for step in (call for call in found if call.header.is_step):
+        steps[_whole_id(step)].append(step)
+    whole = dict.fromkeys([*found, *filter(None, map(table.calls.get, steps))])
+    return [_report(owner, call, steps.get(call.id, []), now) for call in whole if not call.header.is_step]
 
 
-def one_call(owner: CallOwner, id: str, now: float) -> CallReport | None:
-    """Return a call that is in the table, or has left it a short time ago."""
-    call = owner.table.calls.get(id) or next(
-        (each for each in reversed(owner.table.forgotten) if each.id == id), None
-    )
-    if call is None:
+def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[CallReport]]:
+    """Return how many calls have ended, and the latest ones of those that followed the first `after`."""
+    table = owner.table
+    latest = itertools.islice(reversed(table.latest_ended), max(0, table.ended - after))
+    return table.ended, [_report(owner, call, [], now) for call in latest]
+
+
+def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
+    """Return a call that is in the table by its id or key, or one that has left it a short time ago."""
+    forgotten = owner.table.forgotten
+    call = owner.find(name) or next((each for each in reversed(forgotten) if each.id == name), None)
+    if call is None or call.header.is_step:
         return None
-    steps = [each for each in _known(owner) if _whole_id(each) == id] if call.header.is_dag else []
-    return next(iter(_reports(owner, [call, *steps], now)), None)
+    return _report(owner, call, _forgotten_steps(owner, call), now)
 
 
-def _reports(owner: CallOwner, calls: Iterable[Call], now: float) -> list[CallReport]:
-    offset, steps = time.time() - now, defaultdict[str, list[Call]](list)
-    whole: dict[Call, None] = {}
-    for call in calls:
-        if call.header.is_step:
-            steps[_whole_id(call)].append(call)
-        if (shown := owner.table.calls.get(_whole_id(call)) if call.header.is_step else call) is not None:
-            whole[shown] = None
-    reports = []
-    for call in whole:
-        history = [*call.history()]
-        begins = [
-            at + offset for at, event, _ in history if event in (events.SEND, events.HAND_OVER, events.EXPAND)
-        ]
-        ended = next(((at, Ended(*detail)) for at, event, detail in history if event in _ENDINGS), None)
-        state = owner.state_of(call)
-        if ended is not None:
-            state = _ENDS.get(ended[1].kind, "failed")
-        elif history and history[0][1] == events.HAND_OVER:
-            state = HANDED_OVER
-        else:
-            state = RUNNING if state == SENT else WAITING
-        executors = (name for each in steps.get(call.id, [call]) for name in _executors_of(each))
-        reports.append(
-            CallReport(
-                call.id, call.header.name, state, call.came_at + offset, min(begins, default=0.0),
-                ended[0] + offset if ended else 0.0, call.failures + bool(begins and call.state != HELD),
-                tuple(dict.fromkeys(executors)), ended[1].error if ended else "",
-            )
-        )  # fmt: skip
-    return reports
+def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> CallReport:
+    offset, history, steps = time.time() - now, [*call.history()], owner.steps_of(call) or steps
+    ends = [(at, Ended(*detail)) for at, event, detail in history if event in (events.END, events.STORE)]
+    if ends:
+        state, error = _ENDS.get(ends[0][1].kind, "failed"), ends[0][1].error
+    elif history and history[0][1] == events.HAND_OVER:
+        state, error = HANDED_OVER, ""
+    elif owner.state_of(call) == SENT:
+        state, error = RUNNING, ""
+    else:
+        state, error = WAITING, next((detail[2] for _, _, detail in history if _is_pause(detail)), "")
+    begins = [at for each in steps for at in _begins(each)]
+    if call.failures or (state != WAITING and not begins):
+        begins += _begins(call)
+    has_begun = state != WAITING and (state == "done" or _has_begun(call))
+    return CallReport(
+        call.id,
+        call.header.name,
+        state,
+        call.came_at + offset,
+        min(begins) + offset if begins else 0.0,
+        ends[-1][0] + offset if ends else 0.0,
+        call.failures + has_begun,
+        tuple(dict.fromkeys(name for each in steps or [call] for name in _executors_of(each))),
+        error,
+        call.detail[1] + offset if call.state == HELD and _is_pause(call.detail) else 0.0,
+        call.header.is_dag,
+        call.header.fields.as_json,
+        call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT else "",
+    )
 
 
-_ENDINGS: Final = (events.END, events.STORE)
+def _is_pause(detail: Any) -> bool:
+    return type(detail) is tuple and detail[0] == PAUSE and len(detail) > 2
+
+
+def _begins(call: Call) -> Iterator[float]:
+    """Yield when a call's attempts began. A run that was returned is none."""
+    following = ""
+    for at, event, _ in call.history():
+        if event in _BEGINS and following not in (events.RETURN, events.HOLD):
+            yield at
+        following = following if event in events.MARKS else event
+
+
+def _has_begun(call: Call) -> bool:
+    """Return whether an attempt has begun that is not among a call's failures."""
+    for _, event, _ in call.history():
+        if event not in (events.END, events.STORE, *events.MARKS):
+            return event in _BEGINS
+    # A snapshot of the table has only the latest event.
+    return call.state == SENT or call.detail[0] == pb.Outcome.FAILED
+
+
+def _sent(owner: CallOwner) -> Iterator[Call]:
+    return (call for session in owner.sessions.by_address.values() for call in session.calls.values())
+
+
+def _held(owner: CallOwner, most: int | None = None) -> list[Call]:
+    """Return the calls that wait for their next attempt, or for their arguments."""
+    timers = itertools.islice(owner.timers, most)
+    return [call for due, _, call in timers if call.state == HELD and call.detail[1] == due]
+
+
+def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
+    candidates = owner.table.forgotten if call.header.is_dag else ()
+    return [each for each in candidates if each.header.is_step and _whole_id(each) == call.id]
 
 
 def _known(owner: CallOwner) -> Iterator[Call]:
@@ -152,15 +216,7 @@ def trace(
     now: float,
 ) -> ActorTrace:
     """Return what is known about a call, a key, a function, a DAG, an executor or a request."""
-    is_executor = ":" in name
-    found = [
-        call
-        for call in _known(owner)
-        if name in (call.id, call.header.name, call.header.key, call.header.to.key)
-        or (call.header.is_step and name == _whole_id(call))
-        or (call.header.is_dag and name in _functions_of(owner, call))
-        or (is_executor and name in _executors_of(call))
-    ][-MAX_FOUND:]
+    found = _named(owner, name)[-MAX_FOUND:]
     lines = [line for call in found for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
     if any(call.state == QUEUED for call in found):
@@ -175,6 +231,20 @@ def trace(
     return actor_trace([*lines, *requests.about(name)], current, (since, requests.since()))
 
 
+def _named(owner: CallOwner, name: str) -> list[Call]:
+    one, is_executor = owner.table.calls.get(name), ":" in name
+    if one is not None and one.state != DONE:  # the page asks each second, and the queue may be long
+        return [one, *_forgotten_steps(owner, one), *owner.steps_of(one)]
+    return [
+        call
+        for call in (_known(owner) if name else ())
+        if name in (call.id, call.header.name, call.header.key, call.header.to.key)
+        or (call.header.is_step and name == _whole_id(call))
+        or (call.header.is_dag and name in _functions_of(owner, call))
+        or (is_executor and name in _executors_of(call))
+    ]
+
+
 def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
     """Return the functions that go to executors together with a call."""
     plan = owner.dispatcher.plans.get(call.header.name) if call.header.is_dag else None
@@ -183,11 +253,14 @@ def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
 
 def _current(owner: CallOwner, call: Call, now: float) -> str:
     what = f"call {_whole_id(call)} of {call.header.name} is {call.state}"
+    if call.failures and call.state in (QUEUED, SENT):
+        what += f" for attempt {call.failures + 1}"
     if call.state == QUEUED:
         waited = f"it has waited for an executor with room for {now - call.came_at:.3f} s"
         return f"{what}: {waited}; {owner.dispatcher.waiting.count} calls wait in all"
     if call.state == HELD and call.detail[0] == PAUSE:
-        return f"{what}: attempt {call.failures + 1} begins in {max(0.0, call.detail[1] - now):.1f} s"
+        attempt = f"attempt {call.failures + 1} of {call.header.options.retries + 1}"
+        return f"{what}: {attempt} begins in {max(0.0, call.detail[1] - now):.1f} s"
     if call.state == HELD:
         return f"{what}: it waits for {'its arguments' if call.detail[0] == ARGUMENTS else 'its functions'}"
     if call.state == SENT and Sent(*call.detail).session:
@@ -196,11 +269,12 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 
 
 def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) -> Iterator[TraceLine]:
-    header, since, attempts = call.header, call.came_at, 0
+    header, since, history = call.header, call.came_at, [*call.history()]
+    attempts = call.failures - sum(event == events.RETRY for _, event, _ in history)
     if not header.is_step:
         key = f", result to key {header.to.key}" if header.to.key else ""
         yield call.came_at, f"call {call.id} of {header.name} came{key}"
-    for at, event, detail in reversed([*call.history()]):
+    for at, event, detail in reversed(history):
         if event in (events.SEND, events.HAND_OVER):
             sent, functions = Sent(*detail), _functions_of(owner, call)
             if at > since:
@@ -214,13 +288,17 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
                 )
         elif event == events.RETRY:
             attempts += 1
-            yield at, f"attempt {attempts} has failed: {detail[2].partition(':')[0]}"
+            yield at, f"attempt {attempts} has failed: {_without_text(detail[2])}"
         elif event == events.END and not header.is_step:
             kind, error = Ended(*detail)
-            # The text of a function's error may be private.
-            reason = error if kind == pb.Outcome.NOT_RUN else error.partition(":")[0]
+            reason = error if kind == pb.Outcome.NOT_RUN else _without_text(error)
             verdict = "refused" if kind == pb.Outcome.NOT_RUN else _ENDS.get(kind, "failed")
             yield at, f"{verdict}: {reason}" if reason else "the call is done"
         elif event in _EVENTS:
             yield at, _EVENTS[event]
         since = at
+
+
+def _without_text(error: str) -> str:
+    """Return the class of a function's error. Its text may be private."""
+    return error.partition(": ")[0]

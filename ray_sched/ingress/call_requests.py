@@ -6,6 +6,7 @@ Our clients send the messages of `calls.proto`. Original clients and clients of 
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -62,7 +63,7 @@ class CallRequests:
 
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         refusals: Refusals = []
-        is_urgent = False
+        is_urgent, holder_id = False, ""
         for batch in parse(pb.Submit, body).batches:
             ids, arguments = batch.ids[:], batch.arguments[:]
             try:
@@ -81,7 +82,12 @@ class CallRequests:
             self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
             refusals += self._owner.submit(header, ids, arguments, now, peer[1][0])
             is_urgent |= header.is_kept  # its caller may wait for nothing else
-        return self._refuse(refusals) if refusals else OK.body if is_urgent else self._accept_later(peer, "")
+            if header.key and not refusals:
+                with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
+                    holder_id = holder.id if (holder := self._owner.results.keys.holder(header)) else ""
+        if refusals:
+            return self._refuse(refusals)
+        return accepted(holder_id) if holder_id else OK.body if is_urgent else self._accept_later(peer, "")
 
     def on_cancellation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         """The reply says whether a call was still waiting."""

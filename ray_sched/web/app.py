@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import time
 from collections import defaultdict
@@ -17,24 +18,31 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.cluster import names
 from ray_sched.config import Config
-from ray_sched.errors import RaySchedError
+from ray_sched.core.calls.programs import program_of
+from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
+from ray_sched.web import recent_calls
 from ray_sched.web.access import HEADERS, Access
 from ray_sched.web.group_view import GroupView
-from ray_sched.web.http_calls import Call, HttpCalls, dag_call, function_call
+from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function_call, is_set, state_of
 from ray_sched.web.live import Live
-from ray_sched.web.openapi import Signatures, as_page, describe
+from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
-from ray_sched.web.recent_calls import RecentCalls
 
 _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
 """Time between two reports to the page."""
 _LIMIT: Final = 1000
 """Calls, and functions in the OpenAPI document, that one answer has at most."""
+
+_CANCEL_S: Final = 30.0
+"""Time that a request waits for the end of the call that it cancels."""
+_OPEN: Final = (WAITING, RUNNING)
 
 _LAST: Final = "last"
 """The id of a call's last event."""
@@ -97,7 +105,6 @@ class _Pages:
         self._max_bytes = config.scheduler.max_message_bytes
         self._address = f"http://{config.web_host}:{config.web.port}"
         self._signatures = Signatures(calls.kvs)
-        self._recent = RecentCalls(view)
         self._live = Live(view, self._signatures.of)
         self._report = ""
         self._reported_at = 0.0
@@ -114,30 +121,49 @@ class _Pages:
         return await self._call(request, dag_call(request.path_params["name"], await self._body(request)))
 
     async def _call(self, request: Request, call: Call) -> Response:
-        waits, timeout_s = _options(request)
+        (waits, timeout_s), options = _waiting(request), _options(request)
         headers = request.scope[HEADERS]
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.respond(call, timeout_s, headers.get("accept", ""))
-        call_id = await self._calls.start(call)
+            return await self._calls.respond(call, timeout_s, headers.get("accept", ""), options)
+        call_id = await self._calls.start(call, options)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
     async def call_state(self, request: Request) -> Response:
         return JSONResponse(await self._state(request.path_params["id"]))
 
-    async def _state(self, call_id: str, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the state of a call. Raises ProblemError if the call is unknown."""
-        state = await self._calls.state(call_id, wait_s)
-        if state is not None:
+    async def _state(self, call_id: str) -> dict[str, Any]:
+        """Return the state of a call. Raises ProblemError if it is unknown, and NotRunningError."""
+        call = await self._ask(self._view.one_call, call_id)
+        if call is None:  # it has left the table long ago, or before a restart
+            value = await self._calls.result(call_id)
+            state = {} if value is None else state_of(call_id, value)
+            # The store has other things, too, at keys that are no ids.
+            if not state or not (program_of(call_id) or {"result", "error"} & state.keys()):
+                raise ProblemError(404, f"no call {call_id!r} is known")
             return state
-        if (current_id := self._calls.current_id(call_id)) is not None:
-            is_waiting = await self._ask(self._view.is_waiting, current_id)
-            return {"id": call_id, "state": "waiting" if is_waiting else "running"}
-        found = await self._ask(self._recent.one, call_id)  # a call by another program
-        if found is None:
-            raise ProblemError(404, f"no call {call_id!r} is known")
-        return {name: found[name] for name in ("id", "state", "error") if found[name]}
+        state, value = {"id": call_id, "state": RUNNING if call.awaited_key else call.state}, None
+        if call.awaited_key:
+            value = await self._calls.stored(call.awaited_key)
+        elif call.state == HANDED_OVER or (call.is_json and call.state not in _OPEN):
+            value = await self._calls.result(call.id)
+        if value is not None:
+            state = state_of(call_id, value)
+        more = {"error": call.error, "next_attempt_at": call.next_attempt_at}
+        return (
+            state
+            | {"attempts": call.attempts}
+            | {name: each for name, each in more.items() if each and name not in state}
+        )
+
+    async def _end_of(self, call_id: str) -> asyncio.Event:
+        """Return an event for the end of a call."""
+        if (future := await self._calls.find(call_id)) is not None:
+            return end_of(future)
+        ended = asyncio.Event()
+        ended.set()
+        return ended
 
     async def call_events(self, request: Request) -> Response:
         call_id = request.path_params["id"]
@@ -150,24 +176,32 @@ class _Pages:
         async def events() -> AsyncIterator[str]:
             state = first
             yield _state_event(state, is_browser)
-            while state["state"] in ("waiting", "running"):
-                began = time.monotonic()
-                latest = await self._state(call_id, wait_s=_PERIOD_S)
-                if latest["state"] != state["state"]:
-                    yield _state_event(latest, is_browser)
-                elif time.monotonic() - began < _PERIOD_S / 2:  # the store does not wait
-                    await asyncio.sleep(_PERIOD_S / 2)
-                state = latest
+            if state["state"] not in _OPEN:
+                return
+            ended = await self._end_of(call_id)
+            while state["state"] in _OPEN:
+                # The end comes as a message. For the changes before it, the table is read again.
+                if ended.is_set() and state is not first:
+                    await asyncio.sleep(_PERIOD_S)
+                await is_set(ended, _PERIOD_S)
+                before = state
+                try:
+                    state = await self._state(call_id)
+                except NotRunningError:  # the Ingress restarts
+                    await asyncio.sleep(_PERIOD_S)
+                if (state["state"], state.get("attempts")) != (before["state"], before.get("attempts")):
+                    yield _state_event(state, is_browser)
 
         return _event_stream(events())
 
     async def cancel_call(self, request: Request) -> Response:
         call_id = request.path_params["id"]
         state = await self._state(call_id)
-        if state["state"] in ("waiting", "running"):
+        if state["state"] in _OPEN:
+            ended = await self._end_of(call_id)
             await self._calls.cancel(call_id)
-            self._recent.note_cancelled(self._calls.current_id(call_id) or call_id)
-            state = {"id": call_id, "state": "cancelled"}
+            await is_set(ended, _CANCEL_S)
+            state = await self._state(call_id)
         return JSONResponse(state)
 
     async def metrics(self, request: Request) -> Response:
@@ -216,10 +250,10 @@ class _Pages:
         query = request.query_params
         limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
         wanted = query.get("search", ""), query.get("name", ""), limit, query.get("state", "")
-        return JSONResponse({"calls": await self._ask(self._recent.latest, *wanted)})
+        return JSONResponse({"calls": await self._ask(recent_calls.latest, self._view, *wanted)})
 
     async def recent_call(self, request: Request) -> Response:
-        found = await self._ask(self._recent.one, request.path_params["id"])
+        found = await self._ask(recent_calls.one, self._view, request.path_params["id"])
         if found is None:
             raise ProblemError(404, f"no call {request.path_params['id']!r} is remembered")
         return JSONResponse(found)
@@ -261,7 +295,7 @@ def _may_hide_body(request: Request) -> bool:
     )
 
 
-def _options(request: Request) -> tuple[bool, float | None]:
+def _waiting(request: Request) -> tuple[bool, float | None]:
     """Return whether the request waits for the result, and for how long."""
     if not request.scope["query_string"]:
         return True, None
@@ -273,20 +307,34 @@ def _options(request: Request) -> tuple[bool, float | None]:
     return waits == "true", None if timeout_s is None else _number(timeout_s, "timeout_s", 0.001, 1e6)
 
 
-def _number(text: str, name: str, least: float, most: float) -> float:
-    try:
-        number = float(text)
-    except ValueError:
-        number = -1.0
-    if not least <= number <= most:
-        raise ProblemError(
-            422, f"{name} = {text[:100]!r} is not allowed; it must be between {least:g} and {most:g}"
-        )
-    return number
+def _options(request: Request) -> Options:
+    """Return the options of the call. Raises ProblemError."""
+    key = request.scope[HEADERS].get("idempotency-key")
+    if key is None and not request.scope["query_string"]:
+        return DEFAULTS
+    if key is not None:
+        key = key[1:-1] if len(key) > 1 and key[0] == key[-1] == '"' else key
+        if not 0 < len(key) <= MAX_KEY:
+            raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
+    query = request.query_params
+    given: dict[str, Any] = {
+        name: _number(query[name], name, each["minimum"], each["maximum"], each["type"] == "integer")
+        for name, each in CALL_OPTIONS.items()
+        if name in query
+    }
+    return Options(key=key, **given) if given or key else DEFAULTS
+
+
+def _number(text: str, name: str, least: float, most: float, is_whole: bool = False) -> float:
+    with contextlib.suppress(ValueError):
+        if least <= (number := int(text) if is_whole else float(text)) <= most:
+            return number
+    allowed = f"{'a whole number ' if is_whole else ''}between {least:g} and {most:g}"
+    raise ProblemError(422, f"{name} = {text[:100]!r} is not allowed; it must be {allowed}")
 
 
 def _state_event(state: Mapping[str, Any], has_id: bool) -> str:
-    is_last = state["state"] not in ("waiting", "running")
+    is_last = state["state"] not in _OPEN
     return (f"id: {_LAST}\n" if is_last and has_id else "") + _event(state)
 
 

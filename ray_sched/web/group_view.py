@@ -34,14 +34,20 @@ class GroupView:
         """Return each actor's status by role."""
         return self._ask("status", dict.fromkeys(self._roles(), ()))
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[CallReport]:
-        """As `IngressActor.recent_calls`."""
-        found: list[CallReport] = self._ask_ingress("recent_calls", after_unix_s, most) or []
+    def recent_calls(self, most: int) -> list[CallReport]:
+        """As `IngressActor.recent_calls`. Raises NotRunningError if the Ingress does not answer."""
+        found: list[CallReport] = self._ask_ingress("recent_calls", most)
         return found
 
-    def is_waiting(self, call_id: str) -> bool:
-        """As `IngressActor.is_waiting`."""
-        return bool(self._ask_ingress("is_waiting", call_id))
+    def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
+        """As `IngressActor.ended_calls`. Raises NotRunningError."""
+        found: tuple[int, list[CallReport]] = self._ask_ingress("ended_calls", after)
+        return found
+
+    def one_call(self, name: str) -> CallReport | None:
+        """As `IngressActor.one_call`. Raises NotRunningError."""
+        found: CallReport | None = self._ask_ingress("one_call", name)
+        return found
 
     def runs_after(self, numbers: Mapping[str, int], most: int) -> dict[str, list[FinishedRun]]:
         """Return the latest runs of executors by role, after the run of a number."""
@@ -65,7 +71,10 @@ class GroupView:
         return [role for role in self._attached().handles if role != names.WEB]
 
     def _ask_ingress(self, method: str, *args: Any) -> Any:
-        return self._ask(method, {names.INGRESS: args}).get(names.INGRESS)
+        answers = self._ask(method, {names.INGRESS: args})
+        if not answers:
+            raise NotRunningError("the Ingress, which knows the calls, does not answer: try again")
+        return answers[names.INGRESS]
 
     def _ask(self, method: str, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
         group = self._attached()

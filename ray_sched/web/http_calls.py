@@ -1,18 +1,19 @@
 """Calls of functions and DAGs for HTTP requests.
 
 Arguments and results stay bytes here. Executors convert them from and to JSON, so that nothing is unpickled.
-The result of a call that nobody waits for is kept in the key-value store, and so outlives this process.
+This process remembers a call only while a request waits for it. The Ingress has its state, and the key-value
+store has the result of a call that nobody waits for.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import concurrent.futures
 import json
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response, StreamingResponse
@@ -25,10 +26,9 @@ from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.serialization.values import error_in
@@ -40,12 +40,6 @@ from ray_sched.wire.curve import Keys
 
 _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
-_REFUSAL_S: Final = 0.02
-"""Time in which the scheduler usually refuses a call: acceptance has no message of its own."""
-_REMEMBERED: Final = 10_000
-"""Started calls that are remembered, for the errors of those that were refused late."""
-
-_DETACHED: Final = Options(detached=True)
 
 _CONTENT_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -150,12 +144,11 @@ def response_of(value: cb.Value, what: str) -> Response:
 
 
 def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
-    """Return the state of a call that has ended. A result of bytes is a `data:` URL."""
-    try:
-        _check(value, "the call")
-    except ProblemError as problem:
-        return _failed(call_id, problem)
-    return {"id": call_id, "state": "done", "result": json.loads(_json_of(value))}
+    """Return the state of a call that has ended. A result of bytes is a `data:` URL; a pickle is left out."""
+    if (refused := error_in(value)) is not None:
+        return _failed(call_id, problem_in(value, refused, "the call"))
+    result = {"result": json.loads(_json_of(value))} if value.type in (cb.JSON, cb.BYTES) else {}
+    return {"id": call_id, "state": "done"} | result
 
 
 def _json_of(value: cb.Value) -> bytes:
@@ -180,7 +173,9 @@ def _check(value: cb.Value, what: str) -> None:
     if refused is not None:
         raise problem_in(value, refused, what)
     if value.type not in (cb.JSON, cb.BYTES):
-        raise ProblemError(502, f"{what} ran on an original executor, which does not send JSON")
+        raise ProblemError(
+            502, f"{what} has no JSON result: an original executor ran it, or a Python call had its key"
+        )
 
 
 def _failed(call_id: str, problem: ProblemError) -> dict[str, Any]:
@@ -200,7 +195,6 @@ class HttpCalls:
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
         self._calls.batches.is_for_server = True
-        self._started: OrderedDict[str, Future[Any]] = OrderedDict()
 
     @property
     def kvs(self) -> KvsClient:
@@ -210,13 +204,21 @@ class HttpCalls:
         """As `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
 
-    async def respond(self, call: Call, timeout_s: float | None, accept: str = "") -> Response:
+    async def respond(
+        self, call: Call, timeout_s: float | None, accept: str = "", options: Options = DEFAULTS
+    ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
-        A call that has not started after `timeout_s` seconds is cancelled. Raises ProblemError.
+        A call that has not started after `timeout_s` seconds is cancelled, unless it has a key: other
+        requests may wait for it. Raises ProblemError.
         """
+        if options.key is not None:
+            future = self._send(call, options)
+            if not await is_set(end_of(future), timeout_s):
+                raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s")
+            return response_of(await _in_thread(_value_of, future), future.what)
         items = self._calls.new_items()
-        future = self._send(call, items=items)
+        future = self._send(call, options, items=items)
         try:
             first = await (
                 items.take_async() if timeout_s is None else asyncio.wait_for(items.take_async(), timeout_s)
@@ -233,44 +235,50 @@ class HttpCalls:
             items.close()
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
-    async def start(self, call: Call) -> str:
-        """Call without waiting for the result, and return the call's id. Raises ProblemError."""
-        future = self._send(call, is_stored=True)
-        if await _is_done(future, _REFUSAL_S) and (refused := _refusal(future)) is not None:
-            raise refused
-        self._started[future.id] = future
-        if len(self._started) > _REMEMBERED:
-            self._started.popitem(last=False)
-        return future.id
-
-    async def state(self, call_id: str, wait_s: float = 0.0) -> dict[str, Any] | None:
-        """Return the state of a call that `start` began, if it has ended; None if it has not, or is not
-        known.
-
-        Waits for the end for `wait_s` seconds at most.
-        """
+    async def start(self, call: Call, options: Options = DEFAULTS) -> str:
+        """Make a call, and return its id when the Ingress has accepted it. Raises ProblemError."""
+        future = self._send(call, replace(options, detached=True), wants_result=False)
+        await is_set(end_of(future), None)
         try:
-            lattice = await asyncio.wrap_future(self._kvs.get_future(ONCE + call_id, wait_s))
+            return future.raw(0).decode()
         except RaySchedError as error:
             raise problem_of(error) from None
-        if lattice is not None:
-            return state_of(call_id, parse(cb.Value, payload_of(lattice)))
-        future = self._started.get(call_id)
-        refused = _refusal(future) if future is not None and future.done() else None
-        return None if refused is None else _failed(call_id, refused)
 
-    def current_id(self, call_id: str) -> str | None:
-        """Return the id by which the scheduler knows a call that `start` began: a call may be sent again."""
-        future = self._started.get(call_id)
-        return None if future is None else future.id
-
-    async def cancel(self, call_id: str) -> bool:
-        """Cancel a call, also one that runs. Returns whether it had not been sent to an executor.
+    async def find(self, name: str) -> Future[Any] | None:
+        """Return the future of any program's call; None if the call has ended and its result is not kept.
 
         Raises ProblemError.
         """
-        id = self.current_id(call_id) or call_id
-        return await _in_thread(self._calls.cancel, id, True, _REQUEST_S)
+
+        def find() -> Future[Any] | None:
+            with suppress(KeyMissingError):
+                return self._calls.find(name, _REQUEST_S)
+            return None
+
+        return await _in_thread(find)
+
+    async def result(self, name: str) -> cb.Value | None:
+        """Return the result of a call that has ended, if it is still there. Raises ProblemError."""
+
+        def read(future: Future[Any]) -> cb.Value | None:
+            with suppress(KeyMissingError, BadMessageError):
+                return _value_of(future)
+            return None
+
+        future = await self.find(name)
+        return await _in_thread(read, future) if future and await is_set(end_of(future), _REQUEST_S) else None
+
+    async def stored(self, key: str) -> cb.Value | None:
+        """Return the result that an original executor has stored. Raises ProblemError."""
+        lattice = await _in_thread(self._kvs.get, key)
+        try:
+            return None if lattice is None else parse(cb.Value, payload_of(lattice))
+        except BadMessageError:  # a set
+            return cb.Value()
+
+    async def cancel(self, call_id: str) -> None:
+        """Cancel a call, also one that runs. Raises ProblemError."""
+        await _in_thread(self._calls.cancel, call_id, True, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
         """Delete a DAG. Raises ProblemError."""
@@ -286,11 +294,11 @@ class HttpCalls:
         self._connection.close()
         self._kvs.close()
 
-    def _send(self, call: Call, *, is_stored: bool = False, items: Items | None = None) -> Future[Any]:
+    def _send(
+        self, call: Call, options: Options, *, items: Items | None = None, wants_result: bool = True
+    ) -> Future[Any]:
         try:
-            return self._calls.send(
-                call, _REQUEST_S, options=_DETACHED if is_stored else DEFAULTS, items=items
-            )
+            return self._calls.send(call, _REQUEST_S, options=options, items=items, wants_result=wants_result)
         except RaySchedError as error:
             raise problem_of(error) from None
 
@@ -302,23 +310,22 @@ async def _in_thread(function: Callable[..., T], *args: Any) -> T:
         raise problem_of(error) from None
 
 
-async def _is_done(future: Future[Any], timeout_s: float | None) -> bool:
-    """Wait for the end of a call. (To await the future itself would unpickle the result.)"""
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
-    future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
-    try:
-        await asyncio.wait_for(done.wait(), timeout_s)
-    except asyncio.TimeoutError:
-        return False
-    return True
+def _value_of(future: Future[Any]) -> cb.Value:
+    """Return the result of a call that has ended. This may read the store."""
+    return parse(cb.Value, future.raw(0))
 
 
-def _refusal(future: Future[Any]) -> ProblemError | None:
-    """Return why a call that has ended was not carried out; None if it was."""
-    error = concurrent.futures.Future.exception(
-        future, 0
-    )  # the future's own method would unpickle the result
-    return problem_of(error) if isinstance(error, RaySchedError) else None
+def end_of(future: Future[Any]) -> asyncio.Event:
+    """Return an event for the end of a call. (To await the future itself would unpickle the result.)"""
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    future.add_done_callback(lambda _: loop.call_soon_threadsafe(ended.set))
+    return ended
+
+
+async def is_set(event: asyncio.Event, timeout_s: float | None) -> bool:
+    with suppress(asyncio.TimeoutError):
+        await asyncio.wait_for(event.wait(), timeout_s)
+    return event.is_set()
 
 
 class ItemResponse(StreamingResponse):

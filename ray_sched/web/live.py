@@ -1,11 +1,12 @@
 """The live overview of the page: the state of the group, and statistics of the last minute.
 
-The Web actor polls the others only while a page is open. Executors send samples of their latest runs with a
-running number, so that one run can stand for several.
+The Web actor asks the others only while a page is open. The Ingress sends a sample of the calls that have
+ended, and executors send samples of their runs. A running number says for how many each of them stands.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -13,7 +14,7 @@ from typing import Any, Final
 
 from ray_sched.cluster import names
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
-from ray_sched.core.executing.run_log import FinishedRun
+from ray_sched.errors import NotRunningError
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
@@ -23,17 +24,10 @@ _IDLE_S: Final = 5.0
 """After a longer pause the statistics begin anew."""
 _RUNS: Final = 300
 """Runs that all executors together send at once."""
-_CALLS: Final = 200
-_REMEMBERED_CALLS: Final = 10_000
 _SHOWN: Final = 500
 """Registered functions that are shown although none of their calls ran in the last minute."""
 
 SignaturesOf = Callable[[Iterable[str]], Mapping[str, dict[str, Any]]]
-
-
-def last_functions(dag: Mapping[str, Any]) -> set[str]:
-    """Return the functions whose results are the DAG's: no other function gets them."""
-    return set(dag["functions"]) - {source for source, _ in dag["connections"]}
 
 
 class Live:
@@ -50,8 +44,8 @@ class Live:
         self._all = Window()
         self._functions: dict[str, Window] = defaultdict(Window)
         self._dags: dict[str, Window] = defaultdict(Window)
-        self._came_at: dict[str, float] = {}
-        """When calls came, by id."""
+        self._ended = 0, 0
+        """The process of the Ingress, and how many calls had ended there."""
         self._seen: dict[str, tuple[int, int]] = {}
         """For each executor its process, and the number of its latest run."""
         self._refused: int | None = None
@@ -62,18 +56,29 @@ class Live:
         if now - self._at > _IDLE_S:
             self._reset(now)
         status = self._view.status()
-        for call in self._view.recent_calls(self._at, _CALLS):
-            self._came_at[call.id] = call.came_at
-        while len(self._came_at) > _REMEMBERED_CALLS:
-            del self._came_at[next(iter(self._came_at))]
+        with contextlib.suppress(KeyError, NotRunningError):  # the Ingress restarts
+            self._take_calls(status[names.INGRESS]["pid"])
         self._take_runs(status)
         self._take_refusals(status, now)
         self._at = now
         return self._described(status, now)
 
+    def _take_calls(self, pid: int) -> None:
+        is_known = pid == self._ended[0]
+        before = self._ended[1] if is_known else 0
+        number, calls = self._view.ended_calls(before)
+        if calls and not self._at and number > len(calls):  # there were more, which are not counted
+            self._since = max(self._since, min(call.ended_at for call in calls))
+        for call in calls:
+            is_refused = call.ended_at == call.came_at  # `_take_refusals` counts it
+            if call.ended_at >= max(self._since, 0.0 if is_known else self._at) and not is_refused:
+                weight = (number - before) / len(calls) if is_known else 1.0
+                took_ms, is_error = (call.ended_at - call.came_at) * 1000, call.state != "done"
+                for window in [self._all, self._dags[call.name]] if call.is_dag else [self._all]:
+                    window.add(call.ended_at, took_ms, is_error, weight)
+        self._ended = pid, number
+
     def _take_runs(self, status: Mapping[str, Any]) -> None:
-        dags = status.get(names.SCHEDULER, {}).get("dags", {})
-        ends = {name: last_functions(dag) for name, dag in dags.items()}
         numbers = {}
         for role, answer in status.items():
             if names.is_executor(role):
@@ -89,21 +94,10 @@ class Live:
             if runs:
                 weight = (runs[-1].number - numbers[role]) / len(runs) if is_known else 1.0
                 for run in runs:
-                    if run.began_unix_s >= self._since and run.error != "returned":
-                        self._take_run(run, weight, ends)
+                    if run.began_unix_s >= self._since and run.function:
+                        window, ended_at = self._functions[title(run.function)], run.began_unix_s + run.run_s
+                        window.add(ended_at, run.run_s * 1000, bool(run.error), weight)
             self._seen[role] = status[role]["pid"], runs[-1].number if runs else numbers[role]
-
-    def _take_run(self, run: FinishedRun, weight: float, ends: Mapping[str, set[str]]) -> None:
-        ended_at, is_error = run.began_unix_s + run.run_s, bool(run.error)
-        if run.function:
-            self._functions[title(run.function)].add(ended_at, run.run_s * 1000, is_error, weight)
-        if run.dag and not is_error and run.function not in ends.get(run.dag, ()):
-            return
-        came_at = self._came_at.pop(run.id, None)
-        took_ms = None if came_at is None else max(0.0, ended_at - came_at) * 1000
-        self._all.add(ended_at, took_ms, is_error, weight)
-        if run.dag:
-            self._dags[run.dag].add(ended_at, took_ms, is_error, weight)
 
     def _take_refusals(self, status: Mapping[str, Any], now: float) -> None:
         counts = status.get(names.INGRESS, {}).get("counts", {})
@@ -127,6 +121,7 @@ class Live:
             "queue": {
                 "calls": ingress.get("waiting_calls", 0),
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
+                "retrying": ingress.get("retrying_calls", 0),
             },
             "rates": self._all.rates(now, self._since),
             "executors": [

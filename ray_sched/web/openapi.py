@@ -39,7 +39,9 @@ _STATE: Final = {
     "type": "object",
     "properties": {
         "id": {"type": "string"},
-        "state": {"enum": ["waiting", "running", "done", "failed", "cancelled"]},
+        "state": {"enum": ["waiting", "running", "done", "failed", "cancelled", "handed over"]},
+        "attempts": {"type": "integer", "description": "How many attempts have begun"},
+        "next_attempt_at": {"type": "number", "description": "When its pause ends, in Unix seconds"},
         "result": {"description": "The result as JSON; bytes are a `data:` URL"},
         "error": {"type": "string"},
         "traceback": {"type": "string"},
@@ -47,11 +49,24 @@ _STATE: Final = {
     "required": ["id", "state"],
 }
 _STARTED: Final = {"type": "object", "properties": {"id": {"type": "string"}}, "required": ["id"]}
+CALL_OPTIONS: Final[dict[str, dict[str, Any]]] = {
+    "retries": {"type": "integer", "minimum": 0, "maximum": 10**9, "description": "Attempts after the first"},
+    "priority": {
+        "type": "integer",
+        "minimum": -(10**9),
+        "maximum": 10**9,
+        "description": "Higher goes first",
+    },
+    "time_limit_s": {"type": "number", "minimum": 0.001, "maximum": 4e6, "description": "For each attempt"},
+}
+"""The schemas of the parameters that are options of a call, by their names in `Options`."""
+MAX_KEY: Final = 255
+"""Characters of an `Idempotency-Key`."""
 _OPTIONS: Final = (
     {
         "name": "wait",
         "in": "query",
-        "description": "`false`: answer at once with the call's id",
+        "description": "`false`: answer with the call's id as soon as it is accepted",
         "schema": {"type": "boolean", "default": True},
     },
     {
@@ -59,6 +74,13 @@ _OPTIONS: Final = (
         "in": "query",
         "description": "Seconds to wait for the result",
         "schema": {"type": "number", "minimum": 0.001, "maximum": 1e6},
+    },
+    *({"name": name, "in": "query", "schema": schema} for name, schema in CALL_OPTIONS.items()),
+    {
+        "name": "Idempotency-Key",
+        "in": "header",
+        "description": "Requests with the same key and arguments run once, and share the result for an hour",
+        "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY},
     },
 )
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -13,6 +16,7 @@ import schemathesis
 from hypothesis import HealthCheck, given, settings
 
 import ray_sched
+from ray_sched.cli import group_status
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
@@ -44,6 +48,13 @@ def functions(client: Client) -> Iterator[None]:
         time.sleep(seconds)
         return "waited"
 
+    def counted(path: str, failures: int = 0) -> int:
+        with open(path, "ab") as file:
+            file.write(b".")
+            if (runs := file.tell()) <= failures:
+                raise ValueError("private")
+        return runs
+
     def anything(text: str, number: int = 1, *, options: dict[str, bool] | None = None) -> list[str]:
         return [text, str(number), str(options)]
 
@@ -55,6 +66,7 @@ def functions(client: Client) -> Iterator[None]:
 
     raised = client.function(power, name="power")
     client.function(wait, name="wait")
+    client.function(counted, name="counted")
     client.function(lambda size: b"\x89PNG\r\n\x1a\n" + bytes(size), name="picture")
     length = client.function(len, name="length")
     client.dag(lambda text: raised(length(text)), name="power_of_length")
@@ -238,3 +250,87 @@ def test_the_page_has_counts_arguments_and_states(client: Client, http: httpx.Cl
     assert failed["arguments"] == "0, note=['a', 2.5]"
     list(client.map(inverse, range(-200, 200), errors="return"))
     eventually(lambda: counts() == [(400, 0, 2)], details=counts)
+
+
+def last_state(http: httpx.Client, call_id: str) -> Any:
+    return [*events(http, f"/calls/{call_id}/events")][-1]
+
+
+def test_calls_have_retries_and_time_limits(http: httpx.Client, tmp_path: Path) -> None:
+    assert http.post("/functions/counted?retries=2&priority=1", json=[f"{tmp_path}/a", 2]).json() == 3
+    assert http.post("/functions/counted?retries=1", json=[f"{tmp_path}/b", 2]).status_code == 500
+    id = http.post("/functions/counted?retries=2&wait=false", json=[f"{tmp_path}/c", 2]).json()["id"]
+    assert last_state(http, id) == {"id": id, "state": "done", "result": 3, "attempts": 3}
+    late = http.post("/functions/wait?time_limit_s=0.1", json=[60])
+    assert (late.status_code, late.json()["title"]) == (504, "The function ran for too long")
+
+
+def test_a_call_that_waits_for_its_next_attempt_is_shown_and_cancelled(
+    http: httpx.Client, group: Group, tmp_path: Path
+) -> None:
+    id = http.post("/functions/counted?retries=99&wait=false", json=[f"{tmp_path}/a", 99]).json()["id"]
+    eventually(lambda: "next_attempt_at" in http.get(f"/calls/{id}").json(), "it pauses")
+    eventually(lambda: id in group_status.as_tables(group_status.of_group(group)), "status lists it")
+    eventually(lambda: "of 100 begins in" in str(group.why(id)), "why shows the pause")
+    trace = str(group.why(id))
+    assert "attempt 1 has failed: ValueError" in trace and "private" not in trace
+    state = http.delete(f"/calls/{id}").json()
+    assert state["state"] == "cancelled" and state["attempts"] >= (tmp_path / "a").stat().st_size > 0
+
+
+def test_requests_with_one_key_run_once(http: httpx.Client, tmp_path: Path) -> None:
+    def post(query: str, path: str = "a") -> httpx.Response:
+        headers = {"Idempotency-Key": tmp_path.name}
+        return http.post(f"/functions/counted{query}", json=[f"{tmp_path}/{path}"], headers=headers)
+
+    id = post("?wait=false").json()["id"]
+    assert post("").json() == post("?retries=1").json() == 1
+    assert post("?wait=false").json() == {"id": id}
+    assert last_state(http, id)["result"] == 1
+    for refused in post("", "b"), post("?wait=false", "b"):
+        assert refused.status_code == 422 and "had other arguments" in refused.json()["detail"]
+    assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("a", ".")]
+
+
+def test_a_refusal_is_the_answer_also_without_waiting(http: httpx.Client) -> None:
+    assert http.post("/dags/nobody?wait=false", json={}).status_code == 404
+
+
+def test_calls_of_other_programs_are_followed(http: httpx.Client, client: Client) -> None:
+    call = client.function("wait")(0.3)
+    eventually(lambda: http.get(f"/calls/{call.id}").status_code == 200, "the Ingress has it")
+    assert last_state(http, call.id) == {"id": call.id, "state": "done", "attempts": 1}
+    failed = client.function("power")("a")
+    assert isinstance(failed.exception(60), TypeError)
+    state = http.get(f"/calls/{failed.id}").json()
+    assert state["state"] == "failed" and state["error"].startswith("TypeError: unsupported operand")
+    assert http.get("/calls/both").status_code == 404, "a key of the store, but no call"
+
+
+@pytest.mark.parametrize("role", [names.WEB, names.INGRESS])
+def test_calls_are_found_after_a_restart(
+    http: httpx.Client, client: Client, group: Group, tmp_path: Path, role: str
+) -> None:
+    def gate(path: str) -> str:
+        while not os.path.exists(path):
+            time.sleep(0.02)
+        return "open"
+
+    def state() -> Any:
+        try:
+            return http.get(f"/calls/{running}").json().get("state")
+        except httpx.TransportError:
+            return None
+
+    client.function(gate, name="gate")
+    ended = http.post("/functions/power?wait=false", json=[3]).json()["id"]
+    assert last_state(http, ended)["result"] == 9
+    running = http.post("/functions/gate?wait=false", json=[f"{tmp_path}/gate"]).json()["id"]
+    eventually(lambda: state() == "running")
+    os.kill(pid := group.status()[role]["pid"], signal.SIGKILL)
+    eventually(lambda: group.status()[role].get("pid", pid) != pid and state() == "running", "it is back")
+    assert http.get(f"/calls/{ended}").json()["result"] == 9
+    states = events(http, f"/calls/{running}/events")
+    assert next(states)["state"] == "running"
+    (tmp_path / "gate").touch()
+    assert [each["result"] for each in states] == ["open"]

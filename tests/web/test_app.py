@@ -9,14 +9,15 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse
 
+from ray_sched.client.options import Options
 from ray_sched.config import Config
-from ray_sched.core.executing.run_log import FinishedRun
 from ray_sched.errors import NotRunningError, QueueFullError
-from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
 from ray_sched.web.app import create_app
 from ray_sched.web.http_calls import content_type_of
 from ray_sched.web.problems import problem_of
+from ray_sched.wire import cloudburst_pb2 as cb
 
 URL = "http://127.0.0.1:8266"
 TOKEN = {"Authorization": "Bearer secret"}
@@ -28,14 +29,14 @@ class Calls:
 
     kvs: Any = None
 
-    async def respond(self, call: Any, timeout_s: float | None, accept: str) -> Any:
+    async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Options) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
-        headers = {"traceparent": call.traceparent}
+        headers = {"traceparent": call.traceparent, "options": repr(options)}
         return JSONResponse({"name": call.name, "timeout_s": timeout_s}, headers=headers)
 
-    async def state(self, call_id: str, wait_s: float) -> dict[str, Any]:
-        return {"id": call_id, "state": "done", "result": 1}
+    async def result(self, name: str) -> cb.Value | None:
+        return {"id": cb.Value(body=b"1", type=cb.JSON), "pickle": cb.Value(body=b"?")}.get(name)
 
 
 class View:
@@ -50,11 +51,11 @@ class View:
     def status(self) -> Any:
         raise NotRunningError("the group is gone")
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[RecentCall]:
-        return []
-
-    def runs_after(self, numbers: Any, most: int) -> dict[str, list[FinishedRun]]:
-        return {}
+    def one_call(self, name: str) -> CallReport | None:
+        if name == "unreachable":
+            raise NotRunningError("the Ingress does not answer")
+        paused = CallReport(name, "f", "waiting", 1.0, attempts=2, error="KeyError: 1", next_attempt_at=9.0)
+        return paused if name == "paused" else None
 
 
 def request(method: str, path: str, headers: dict[str, str] = TOKEN, **options: Any) -> httpx.Response:
@@ -117,6 +118,13 @@ def test_the_token_in_the_url_sets_a_cookie() -> None:
         ("GET", "/nothing", 404),
         ("POST", "/functions/f?wait=perhaps", 422),
         ("POST", "/functions/f?timeout_s=nan", 422),
+        ("POST", "/functions/f?retries=-1", 422),
+        ("POST", "/functions/f?retries=1.5", 422),
+        ("POST", "/functions/f?priority=high", 422),
+        ("POST", "/dags/d?time_limit_s=0", 422),
+        ("GET", "/calls/nothing", 404),
+        ("GET", "/calls/pickle", 404),
+        ("GET", "/calls/unreachable", 503),
         ("POST", "/functions/refused", 503),
         ("GET", "/openapi.json", 503),
     ],
@@ -134,6 +142,25 @@ def test_bodies_are_limited_and_checked() -> None:
     twice = request("POST", "/functions/f", content=b'{"x": 1, "x": 2}')
     assert twice.status_code == 400 and "the name 'x' is there twice" in twice.json()["detail"]
     assert request("POST", "/functions/a%2Fb?timeout_s=2").json() == {"name": "a/b", "timeout_s": 2.0}
+
+
+def test_parameters_and_a_header_are_the_options_of_a_call() -> None:
+    path = "/functions/f?retries=2&priority=-1&time_limit_s=0.5"
+    expected = Options(retries=2, priority=-1, time_limit_s=0.5, key="k")
+    for key in "k", '"k"':
+        assert request("POST", path, {**TOKEN, "Idempotency-Key": key}).headers["options"] == repr(expected)
+    for key in "", '""', "k" * 256:
+        assert request("POST", path, {**TOKEN, "Idempotency-Key": key}).status_code == 422
+
+
+def test_a_call_between_two_attempts_waits() -> None:
+    assert request("GET", "/calls/paused").json() == {
+        "id": "paused",
+        "state": "waiting",
+        "attempts": 2,
+        "error": "KeyError: 1",
+        "next_attempt_at": 9.0,
+    }
 
 
 def test_a_form_is_refused_with_the_way_to_send_a_file() -> None:

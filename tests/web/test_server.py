@@ -36,7 +36,7 @@ class Calls:
     def __init__(self) -> None:
         self.made: list[bytes] = []
 
-    async def respond(self, call: Any, timeout_s: float | None, accept: str) -> Response:
+    async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Any) -> Response:
         self.made.append(b",".join(value.body for value in call.arguments.values))
         return Response(self.made[-1])
 

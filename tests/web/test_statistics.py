@@ -9,11 +9,11 @@ import pytest
 
 from ray_sched.client.functions import plain
 from ray_sched.code.signatures import signature_of
-from ray_sched.core.executing.run_log import ALL, CANCELLED, RETURNED, RunLog
-from ray_sched.ingress.call_reports import RecentCall
+from ray_sched.core.executing.run_log import ALL, RunLog
+from ray_sched.ingress.call_reports import CallReport
+from ray_sched.web import recent_calls
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import _parsed, describe
-from ray_sched.web.recent_calls import RecentCalls, join
 from ray_sched.web.statistics import Window, percentile
 
 EXECUTOR = "executor-127.0.0.1-0"
@@ -49,18 +49,21 @@ class View:
 
     def __init__(self) -> None:
         self.runs = RunLog(100)
-        self.calls: list[RecentCall] = []
+        self.calls: list[CallReport] = []
 
     def status(self) -> dict[str, Any]:
         dag = {"functions": ["first", "last"], "connections": [["first", "last"]]}
         return {
             EXECUTOR: {"address": "127.0.0.1:0", "pid": 7, "started_at": 0.0, "doing": []},
             "scheduler": {"functions": ["idle"], "dags": {"both": dag}},
-            "ingress": {"executors": [], "counts": {"refused_NO_RESOURCES": 2}},
+            "ingress": {"pid": 8, "executors": [], "counts": {"refused_NO_RESOURCES": 2}},
         }
 
-    def recent_calls(self, after_unix_s: float, most: int) -> list[RecentCall]:
+    def recent_calls(self, most: int) -> list[CallReport]:
         return self.calls
+
+    def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
+        return len(self.calls), self.calls[after:][-100:]
 
     def runs_after(self, numbers: dict[str, int], most: int) -> dict[str, Any]:
         return {EXECUTOR: self.runs.after(numbers[EXECUTOR], most)}
@@ -74,7 +77,7 @@ def test_a_sample_of_the_runs_stands_for_all() -> None:
     live.report()
     for number in range(3000):
         view.runs.add(str(number), "f", "", now, 0.001, ("", ""))
-    view.calls = [RecentCall("2999", "f", now - 0.005, now, (), "")]
+    view.calls = [CallReport("1", "f", "done", now - 0.005, now, now)] * 3000
     report = live.report()
     rates = {function["name"]: function["calls_per_s"] for function in report["functions"]}
     assert rates == {"first": pytest.approx(1 / 60, abs=1e-3), "f": pytest.approx(50), "idle": 0}
@@ -83,59 +86,27 @@ def test_a_sample_of_the_runs_stands_for_all() -> None:
     assert report["dags"][0]["calls_per_s"] == 0, "its last function has not run"
 
 
-def test_calls_are_joined_with_their_runs() -> None:
-    view = View()
-    view.runs.add("done", "f", "", 11.0, 1.0, ("", ""))
-    view.runs.add("failed", "f", "", 12.0, 1.0, ("ValueError: no", "Traceback"))
-    view.runs.add("half", "first", "both", 13.0, 1.0, ("", ""))
-    view.runs.add("again", "f", "", 13.0, 0.0, (RETURNED, ""))
-    view.runs.add("ended", "", "", 14.0, 0.0, (f"{CANCELLED} while it ran", ""))
-    calls = [
-        RecentCall(id, name, came_at, came_at + 1.0 if came_at < 90 else 0.0, ("127.0.0.1:0",), refused)
-        for id, name, came_at, refused in (
-            ("done", "f", 9.0, ""),
-            ("failed", "f", 10.0, ""),
-            ("half", "both", 11.0, ""),
-            ("before", "f", 2.0, ""),
-            ("refused", "f", 12.0, "no executor"),
-            ("again", "f", 12.0, ""),
-            ("ended", "f", 12.0, ""),
-            ("stopped", "f", 13.0, ""),
-            ("waits", "f", 99.0, ""),
-        )
-    ]
-    status = view.status()
-    status[EXECUTOR]["started_at"] = 5.0
-    runs = {EXECUTOR: view.runs.after(0)}
-    rows = {row["id"]: row for row, _ in join(calls, runs, status, {"stopped": None}, now=100.0)}
-    assert next(iter(rows)) == "waits"
-    assert {id: row["state"] for id, row in rows.items()} == {
-        "done": "done",
-        "failed": "failed",
-        "half": "running",
-        "before": "done",
-        "refused": "failed",
-        "ended": "cancelled",
-        "stopped": "cancelled",
-        "waits": "waiting",
-    }
-    assert (rows["done"]["waited_ms"], rows["done"]["ran_ms"]) == (1000, 1000)
-    assert (rows["failed"]["error"], rows["refused"]["error"]) == ("ValueError: no", "no executor")
-
-
-def test_calls_of_an_executor_that_restarts_keep_their_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_add_details_but_do_not_change_a_state() -> None:
     view: Any = View()
-    now = time.time()
-    view.runs.add("done", "f", "", now, 1.0, ("", ""))
-    view.calls = [RecentCall(id, "f", now, now, ("127.0.0.1:0",), "") for id in ("done", "open")]
-    recent = RecentCalls(view)
-    expected = {"done": "done", "open": "running"}
-    assert {call["id"]: call["state"] for call in recent.latest("", "", 9)} == expected
-    status = view.status()
-    del status[EXECUTOR]
-    monkeypatch.setattr(view, "status", lambda: status)
-    monkeypatch.setattr(view, "runs_after", lambda numbers, most: {})
-    assert {call["id"]: call["state"] for call in recent.latest("", "", 9)} == expected
+    view.runs.add("done", "f", "", 11.0, 1.0, ("", ""), "1, 2")
+    view.runs.add("paused", "f", "", 12.0, 1.0, ("ValueError: no", "Traceback"))
+    view.runs.add("half", "first", "both", 13.0, 1.0, ("", ""))
+    view.calls = [
+        CallReport("done", "f", "done", 9.0, 10.0, 11.0, 1),
+        CallReport(
+            "paused", "f", "waiting", 10.0, 11.0, 0.0, 1, error="ValueError: no", next_attempt_at=20.0
+        ),
+        CallReport("half", "both", "running", 11.0, 12.0, 0.0, 1),
+        CallReport("without run", "f", "running", 2.0, 3.0, 0.0, 1, ("127.0.0.1:5",)),
+        CallReport("refused", "f", "failed", 12.0, 0.0, 12.0, error="no executor"),
+    ]
+    rows = {row["id"]: row for row in recent_calls.latest(view, "", "", 9)}
+    assert [*rows] == ["refused", "half", "paused", "done", "without run"]
+    assert {id: row["state"] for id, row in rows.items()} == {call.id: call.state for call in view.calls}
+    assert [rows["done"][name] for name in ("waited_ms", "ran_ms", "arguments")] == [1000, 1000, "1, 2"]
+    assert [rows["refused"][name] for name in ("waited_ms", "ran_ms", "error")] == [0, None, "no executor"]
+    assert (rows["paused"]["attempts"], rows["paused"]["next_attempt_at"]) == (1, 20.0)
+    assert [row["id"] for row in recent_calls.latest(view, "valueERROR", "f", 9, "waiting")] == ["paused"]
 
 
 def test_runs_of_the_process_before_are_not_counted_again() -> None:

@@ -50,7 +50,7 @@ export interface Dag extends Rates {
 export interface Live {
   time: number;
   group: string;
-  queue: { calls: number; oldest_s: number };
+  queue: { calls: number; oldest_s: number; retrying: number };
   rates: Rates;
   executors: Executor[];
   /** By kind. */
@@ -62,14 +62,18 @@ export interface Live {
 export interface Call {
   id: string;
   name: string;
-  state: "waiting" | "running" | "done" | "failed" | "cancelled";
+  state: "waiting" | "running" | "done" | "failed" | "cancelled" | "handed over";
   came_at: number;
   /** In short. Empty until an executor has read them, and if they are hidden. */
   arguments: string;
   waited_ms: number;
   ran_ms: number | null;
   executor: string;
+  /** If it waits for a further attempt, that of the last one. */
   error: string;
+  /** How many have begun. */
+  attempts: number;
+  next_attempt_at: number | null;
 }
 
 /** What has ended. */

@@ -17,7 +17,7 @@ export function CallsPage() {
         onInput={(event) => setSearch(event.currentTarget.value)}
       />
       <fieldset class="filters" aria-label="State">
-        {["", ...Object.keys(SIGNS)].map((each) => (
+        {["", "waiting", "running", "done", "failed", "cancelled"].map((each) => (
           <button type="button" aria-pressed={each === state} onClick={() => setState(each)}>
             {each || "all"}
           </button>
@@ -62,6 +62,7 @@ export function CallTable({ limit, ...wanted }: Wanted) {
               <td class="name">
                 <a href={`#/calls/${encodeURIComponent(call.id)}`}>{call.name}</a>
                 {call.arguments && <code class="muted">({call.arguments})</code>}
+                <Attempts call={call} />
                 {call.error && <small class="red">{call.error}</small>}
               </td>
               <td class="wide">{clock(call.came_at)}</td>
@@ -76,13 +77,20 @@ export function CallTable({ limit, ...wanted }: Wanted) {
   );
 }
 
-const SIGNS = { waiting: "◷", running: "▶", done: "✓", failed: "✕", cancelled: "⊘" };
+const SIGNS = { waiting: "◷", running: "▶", done: "✓", failed: "✕", cancelled: "⊘", "handed over": "→" };
 
 const State = ({ of }: { of: Call["state"] }) => (
   <span class={`state ${of}`}>
     <span aria-hidden="true">{SIGNS[of]}</span> {of}
   </span>
 );
+
+/** Nothing during the first attempt, and if it was the only one. */
+function Attempts({ call: { state, attempts, next_attempt_at } }: { call: Call }) {
+  if (state !== "waiting") return attempts > 1 ? <small class="muted">attempt {attempts}</small> : null;
+  const when = next_attempt_at ? `begins at ${clock(next_attempt_at)}` : "waits for an executor";
+  return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;
+}
 
 function CancelButton({ call }: { call: Call }) {
   const [problem, setProblem] = useState<Problem>();
@@ -107,7 +115,8 @@ export function CallPage({ id }: { id: string }) {
     </p>
   );
   if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
-  const failed = call.steps.find((step) => step.error);
+  // Errors of earlier attempts are only in the timeline.
+  const failed = call.error && call.steps.filter((step) => step.error.startsWith(call.error)).at(-1);
   return (
     <>
       {back}
@@ -115,6 +124,7 @@ export function CallPage({ id }: { id: string }) {
         <h1>{call.name}</h1>
         {call.arguments && <code class="muted">({call.arguments})</code>}
         <State of={call.state} />
+        <Attempts call={call} />
         {isOpen(call) && <CancelButton call={call} />}
       </header>
       <p class="muted">

@@ -59,7 +59,10 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         </ul>
       </section>
       <section>
-        <h2>Latest calls</h2>
+        <h2>
+          Latest calls{" "}
+          <small class="muted">{live.queue.retrying > 0 && `${live.queue.retrying} in a pause between attempts`}</small>
+        </h2>
         <CallTable limit={8} />
       </section>
     </>

@@ -83,6 +83,14 @@ class Batches:
                 self._calls, self._bytes = [], 0
         self._on_reply(calls, failure)
 
+    def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
+        """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
+        batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.arguments])
+        what = f"call {call.future.what}"
+        self._request(
+            [batch], call, what, lambda reply: on_reply(next(iter(_refusals(reply).values()), reply))
+        )
+
     def replace_arguments(
         self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]
     ) -> None:

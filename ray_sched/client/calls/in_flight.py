@@ -96,6 +96,20 @@ class InFlight:
             self.sent.pop(future.id, None)
             raise
 
+    def start(self, call: OpenCall) -> None:
+        """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
+        call, if it has the same key. Raises NotRunningError."""
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            try:
+                id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
+            except RaySchedError as error:
+                self.fail(call, error)
+            else:
+                self._finish(call, id.encode())
+
+        self.batches.send_alone(call, on_reply)
+
     def _send_original(self, call: OpenCall) -> None:
         header, future = header_of(call.header), call.future
         convert = original_messages.dag_call if header.is_dag else original_messages.function_call

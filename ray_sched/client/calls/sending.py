@@ -151,18 +151,19 @@ class Calls:
 
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
-        items: Items | None = None,
+        items: Items | None = None, wants_result: bool = True,
     ) -> Future[Any]:  # fmt: skip
         """Make a call whose arguments are a message already, and whose result is JSON if that says so.
 
-        The call fails with QueueFullError if the queue is full. Raises NotRunningError.
+        The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. Raises
+        NotRunningError.
         """
         is_dag = isinstance(message, cb.DagCall)
         future = self._future(f"{'DAG' if is_dag else 'function'} {title(message.name)!r}", "", options)
         header = self._header(message.name, is_dag, options, "normal", b"")
         header += pb.CallHeader(as_json=message.as_json, traceparent=message.traceparent).SerializeToString()
         call = OpenCall(future, header, b"", timeout_s, None)
-        call.waits_for_room = False
+        call.waits_for_room, call.wants_result = False, wants_result
         given = message if isinstance(message, cb.DagCall) else message.arguments
         return self._start(call, given, options, items, has_span=bool(message.traceparent))
 
@@ -251,7 +252,10 @@ class Calls:
             call.header += more.SerializeToString()
             given = given.SerializeToString()
         call.arguments = given
-        self._open.send(call)
+        if call.wants_result:
+            self._open.send(call)
+        else:
+            self._open.start(call)
 
     # --- for futures ---
 

@@ -520,6 +520,11 @@ class CallOwner:
     def dag_run_of(self, step: Call) -> DagRun:
         return self._dag_runs[step.id.rsplit("/", 2)[0]]
 
+    def steps_of(self, call: Call) -> list[Call]:
+        """Return the steps of the present attempt at a DAG with branches."""
+        run = self._dag_run_for(call)
+        return [] if run is None else [*run.steps.values()]
+
     def _dag_run_for(self, call: Call) -> DagRun | None:
         is_running = call.state == HELD and call.detail[0] == STEPS
         return self._dag_runs[f"{call.id}/{call.detail[1]}"] if is_running else None

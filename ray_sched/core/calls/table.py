@@ -41,6 +41,7 @@ WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
 ADD, REWRITE, RESTORE = "add", "rewrite", "restore"
 """The other kinds of records."""
 SNAPSHOT_CALLS: Final = 1000
+LATEST_ENDED: Final = 300
 Record = tuple[Any, ...]
 
 
@@ -52,6 +53,9 @@ class CallTable:
         """What the journal does not have yet. It has to be written before any effect of these changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
         """The latest calls that have left the table, or were refused, without arguments and results."""
+        self.ended = 0
+        """How many calls have ended. Steps do not count."""
+        self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
 
     def add(
         self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b""
@@ -90,6 +94,9 @@ class CallTable:
                 call.failures += is_retry
                 if not needs_arguments:
                     call.arguments = b""
+            if event == END and calls and not calls[0].header.is_step:
+                self.ended += len(calls)
+                self.latest_ended.extend(calls)
 
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
         """Give a call another header and other arguments."""

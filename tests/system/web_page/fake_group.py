@@ -66,13 +66,14 @@ class Group:
         call: dict[str, Any] = {
             "id": uuid.uuid4().hex[:16], "name": name, "state": "waiting", "came_at": time.time(),
             "waited_ms": 0.0, "ran_ms": None, "executor": "", "error": "", "steps": [], "events": [],
+            "attempts": 0, "next_attempt_at": None,
         }  # fmt: skip
         self.calls.appendleft(call)
         note(call, "the scheduler got the call")
         address = self._free.get()
         time.sleep(random.uniform(0.0005, 0.004))
         waited_s = time.time() - call["came_at"]
-        call.update(state="running", waited_ms=1000 * waited_s, executor=address)
+        call.update(state="running", waited_ms=1000 * waited_s, executor=address, attempts=1)
         call["steps"].append(step("waited", "", call["came_at"], waited_s))
         note(call, f"sent to {address}, which was free")
         results: dict[str, Any] = {}
@@ -126,7 +127,7 @@ class Group:
         return {
             "time": at,
             "group": "127.0.0.1",
-            "queue": {"calls": waiting, "oldest_s": waiting * 0.04},
+            "queue": {"calls": waiting, "oldest_s": waiting * 0.04, "retrying": 0},
             "rates": rates(at, 40 if self.functions else 0),
             "supply": {"CPU": {"wanted": 6, "there": 5, "starting": 1, "why": "calls need 6"}},
             "executors": [

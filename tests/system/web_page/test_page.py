@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from ray_sched.client.client import Client
 from tests.system.web_page import fake_group
 from tests.system.web_page.functions import DAG
 
@@ -130,3 +132,11 @@ def test_calls_are_filtered_by_their_state_and_show_their_arguments(page: Page) 
     page.get_by_role("button", name="failed").click()
     expect(page.get_by_text("('unheard of')")).to_be_visible()
     expect(page.locator(".state.done")).to_have_count(0)
+
+
+def test_a_call_shows_its_next_attempt(page: Page, client: Client) -> None:
+    future = client.function("price").options(retries=100)("never there")
+    page.goto(f"{page.url.partition('#')[0]}#/calls/{future.id}")
+    expect(page.get_by_text(re.compile(r"attempt \d+ begins at"))).to_be_visible()
+    expect(page.get_by_role("alert")).to_contain_text("KeyError")
+    assert future.cancel(force=True)
