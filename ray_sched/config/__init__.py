@@ -94,7 +94,10 @@ class SchedulerConfig:
         10.0, "Time that an executor has to answer a pin, and then each further one.", minimum=0.05
     )
     executor_timeout_s: float = setting(
-        15.0, "An executor that sends no status for this long gets no calls.", minimum=1
+        15.0,
+        "An executor that sends no status for this long gets no calls. If one of ours gives no sign of life "
+        "either, its calls fail or have their next attempt.",
+        minimum=1,
     )
     silent_call_timeout_s: float = setting(
         3600.0,

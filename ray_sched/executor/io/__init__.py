@@ -1,1 +1,1 @@
-"""An executor's sockets: what it receives, answers and reports."""
+"""An executor's sockets: what it receives, reports to the Ingress, and answers to original programs."""
