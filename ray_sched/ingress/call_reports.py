@@ -271,8 +271,8 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) -> Iterator[TraceLine]:
     header, since, history = call.header, call.came_at, [*call.history()]
     attempts = call.failures - sum(event == events.RETRY for _, event, _ in history)
+    key = f", result to key {header.to.key}" if header.to.key else ""
     if not header.is_step:
-        key = f", result to key {header.to.key}" if header.to.key else ""
         yield call.came_at, f"call {call.id} of {header.name} came{key}"
     for at, event, detail in reversed(history):
         if event in (events.SEND, events.HAND_OVER):
@@ -293,7 +293,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
             kind, error = Ended(*detail)
             reason = error if kind == pb.Outcome.NOT_RUN else _without_text(error)
             verdict = "refused" if kind == pb.Outcome.NOT_RUN else _ENDS.get(kind, "failed")
-            yield at, f"{verdict}: {reason}" if reason else "the call is done"
+            yield at, f"{verdict}: {reason}" if reason else f"the call is done{key}"
         elif event in _EVENTS:
             yield at, _EVENTS[event]
         since = at

@@ -278,6 +278,20 @@ def test_a_call_that_waits_for_its_next_attempt_is_shown_and_cancelled(
     assert state["state"] == "cancelled" and state["attempts"] >= (tmp_path / "a").stat().st_size > 0
 
 
+def test_a_dag_with_branches_is_one_call_with_attempts(
+    http: httpx.Client, client: Client, tmp_path: Path
+) -> None:
+    client.register_dag("branches", ["counted", "incr", "power"], [("counted", "power"), ("incr", "power")])
+    arguments = {"counted": [f"{tmp_path}/a", 1], "incr": [2]}
+    id = http.post("/dags/branches?retries=1&wait=false", json=arguments).json()["id"]
+    assert last_state(http, id) == {"id": id, "state": "done", "result": 8, "attempts": 2}
+    [listed] = http.get("/api/calls", params={"search": id}).json()["calls"]
+    assert (listed["name"], listed["error"]) == ("branches", "") and listed["executor"]
+    steps = http.get(f"/api/calls/{id}").json()["steps"]
+    assert [bool(step["error"]) for step in steps if step["what"] == "counted"] == [True, False]
+    client.delete_dag("branches")
+
+
 def test_requests_with_one_key_run_once(http: httpx.Client, tmp_path: Path) -> None:
     def post(query: str, path: str = "a") -> httpx.Response:
         headers = {"Idempotency-Key": tmp_path.name}
