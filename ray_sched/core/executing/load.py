@@ -62,6 +62,8 @@ class ExecutorLoad:
         self._unreported_us: dict[str, int] = {}
         self._unreported_s = 0.0
         self.due_at: float | None = None
+        self.is_due = False
+        """Whether a run has made a report due."""
         self._has_run = False
         self._repeats: tuple[float, ...] = ()
 
@@ -94,9 +96,9 @@ class ExecutorLoad:
         reported = self._reported_us.get(function)
         if reported is None or not reported / CHANGE <= usual <= reported * CHANGE:
             self._unreported_us[function] = round(usual)
-            self.due_at = now
+            self.due_at, self.is_due = now, True
         elif self._unreported_s >= REPORT_S:
-            self.due_at = now
+            self.due_at, self.is_due = now, True
         if len(self._usual_us) > FUNCTIONS:
             self._usual_us.clear()
             self._ran_once.clear()
@@ -117,7 +119,7 @@ class ExecutorLoad:
         self._unreported_s = 0.0
         if self._has_run:
             self._repeats = REPEATS_S
-        self._has_run = False
+        self._has_run = self.is_due = False
         if status.open or not self._repeats:
             self.due_at = None
         else:

@@ -183,6 +183,11 @@ class ExecutorQueue:
             case Tick():
                 return list(self._expire(now))
 
+    def next_alike(self, request: RunRequest) -> Run | None:
+        """Take the next request off the queue if it has the same header."""
+        ready = self._ready
+        return Run((ready.popleft(),), False) if ready and ready[0].header is request.header else None
+
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""

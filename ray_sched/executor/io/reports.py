@@ -150,7 +150,7 @@ class Reports:
                 self.outcomes.end(request, outcome)
                 self._unsent_bytes += outcome.ByteSize()
             if self._unsent_bytes >= MAX_SAVED_BYTES // 2:
-                self._load.due_at = 0.0
+                self._load.due_at, self._load.is_due = 0.0, True
 
     def progress(self, request: RunRequest, progress: cb.Progress) -> None:
         """Send an item or printed lines at once."""

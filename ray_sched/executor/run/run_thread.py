@@ -7,6 +7,7 @@ thread does the same work as this one (see `running`).
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import signal
 import time
@@ -288,37 +289,57 @@ class RunThread:
                 self._reports.utilization.end(self.last_work)
 
     def _run(self, run: Run) -> None:
+        """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
             parts.original_answers.await_writes(STORE_S)
-        for request in run.requests:
-            if request.owner is not None and not self._reports.start(request):
-                request.is_cancelled = True
-        function = self.running.begin(run)
-        if is_long and self._outcomes.has_news:
-            self._reports.status()
-        make_room = partial(self.running.waiting, function)
-        caller = nesting.Caller(function.depth, make_room, program_of(first.id), parts.library, first)
-        ended = [True] * len(run.requests)
-        try:
-            ended = nesting.run(caller, partial(parts.runner.run, run, function))
-        finally:
-            self.running.end(function)
-            if first.owner is None or len(ended) > 1 or not ended[0]:
-                self._handle(Finished(run, ended))
+        caller = nesting.Caller(0, contextlib.nullcontext, library=parts.library)
+        is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
         self.handle_events()
         # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
-        if (first.owner is None and not first.header.has_next) or not all(ended) or not self._queue.queued:
+        is_due = (first.owner is None and not first.header.has_next) or not is_done or not self._queue.queued
+        if is_due or parts.argument_reader.has_used:
             self._reports.status()
+            parts.argument_reader.release()  # only now, because it takes time
         else:
             self._report_if_due()
-        if parts.argument_reader.has_used:  # freeing large arguments takes time
-            self._reports.status()
-            parts.argument_reader.release()
         if not self.running.all:  # user messages are only for the functions that ran when they arrived
             self._receiver.take_messages()
             parts.inbox.clear()
+
+    def _run_batch(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
+        """Returns False if the last request waits for something."""
+        parts, running, load, start = self._parts, self.running, self._load, self._reports.start
+        while True:
+            first = run.requests[0]
+            for request in run.requests:
+                if request.owner is not None and not start(request):
+                    request.is_cancelled = True
+            function = running.begin(run)
+            if is_long and self._outcomes.has_news:
+                self._reports.status()
+            caller.depth, caller.make_room = function.depth, partial(running.waiting, function)
+            caller.program, caller.request = program_of(first.id), first
+            try:
+                ended = parts.runner.run(run, function)
+            finally:
+                running.end(function)
+            if first.owner is None or run.batched or not ended[0]:
+                self._handle(Finished(run, ended))
+                return all(ended)
+            if (
+                is_long
+                or load.is_due
+                or running.all
+                or load.async_depth
+                or self._events
+                or parts.argument_reader.has_used
+            ):
+                return True
+            if parts.stopping.is_set() or (following := self._queue.next_alike(first)) is None:
+                return True
+            run = following
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs: who creates a DAG waits for them."""

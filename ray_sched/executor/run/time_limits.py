@@ -61,10 +61,9 @@ class TimeLimits:
                 continue
             with parts.lock:
                 parts.async_calls.stop(call, error)
-                is_stuck = parts.async_calls.is_stuck(call, now)
-            if is_stuck:
-                call.stopped_at = math.inf
-                self._exit(call.request.function)
+                if parts.async_calls.is_stuck(call, now):
+                    call.stopped_at = math.inf
+                    self._exit(call.request.function)
 
     def _stop(self, function: RunningFunction, error: StoppedError) -> None:
         parts = self._parts
@@ -76,18 +75,18 @@ class TimeLimits:
             for request in function.requests:
                 parts.endings.end(request, Failed(error), run_s, run_s)
             saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
-        self._exit(function.function)
+            self._exit(function.function)
 
     def _exit(self, function: str) -> None:
+        """The caller holds the lock, so that nothing else starts."""
         parts = self._parts
-        with parts.lock:  # nothing else starts
-            self._run_thread.return_calls()
-            parts.load.is_late = True
-            parts.reports.status()
-            parts.original_answers.await_writes(parts.config.kvs.timeout_s)
-            logger.warning("executor %s ends to stop function %s", parts.place, function)
-            parts.stopping.wait(SEND_S)
-            self._exit_process()
+        self._run_thread.return_calls()
+        parts.load.is_late = True
+        parts.reports.status()
+        parts.original_answers.await_writes(parts.config.kvs.timeout_s)
+        logger.warning("executor %s ends to stop function %s", parts.place, function)
+        parts.stopping.wait(SEND_S)
+        self._exit_process()
 
 
 def _too_long(limit_s: float) -> str:
