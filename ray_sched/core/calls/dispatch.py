@@ -29,6 +29,7 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.original_executors import (
     check_arguments,
     check_dag_arguments,
+    is_held_by_originals,
     pick_holders,
     runs_on_ours,
 )
@@ -106,18 +107,30 @@ class Dispatcher:
         is_first = all(queue.deepest < 0 for queue in self.waiting.lanes[kind])
         return is_first and any(pool.available.items for pool in pools)
 
-    def place(self, calls: Sequence[Call], now: float, *, is_new: bool = False, first: bool = False) -> None:
+    def place(
+        self,
+        calls: Sequence[Call],
+        now: float,
+        *,
+        is_new: bool = False,
+        first: bool = False,
+        again: bool = False,
+    ) -> None:
         """Let QUEUED calls with one header wait, `first` before all others of their function.
 
         Raises RaySchedError if none of them can run, and has then changed nothing. Only a call that `is_new`
-        is refused for a lack of executors. Give it the calls of a DAG one by one.
+        is refused for a lack of executors, and a continuation. A DAG call that is placed `again` was meant
+        for our executors, and waits until they are back. Give it the calls of a DAG one by one.
         """
         call, header = calls[0], calls[0].header
         if header.is_dag:
             plan = self._plan(header.name)
             if is_new and header.reply_to:  # the original Cloudburst ignores arguments for other functions
                 _check_functions(plan, call.arguments)
-            if not runs_on_ours(self._executors, plan) and self._hand_over_dag(plan, call, now):
+            is_for_ours = runs_on_ours(self._executors, plan) or (
+                again and not is_held_by_originals(self._executors, plan)
+            )
+            if not is_for_ours and self._hand_over_dag(plan, call, now):
                 return
             if not plan.is_chain:
                 self._owner.expand(call, plan, now)

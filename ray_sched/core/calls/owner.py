@@ -226,7 +226,7 @@ class CallOwner:
                 continuation.call.output_key, id = continuation.call.output_key or id, self.new_id()
             header, arguments = original_messages.continued(None, continuation, result, plan)
             [call] = self.table.add(header, [id], [arguments], now)
-        self._place([call], now)
+        self._place([call], now, again=False)
 
     def find(self, name: str) -> Call | None:
         """Return the call with this id, or the latest one with this key."""
@@ -443,9 +443,9 @@ class CallOwner:
         else:
             self._fail(call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
-    def _place(self, calls: Sequence[Call], now: float, *, first: bool = False) -> None:
+    def _place(self, calls: Sequence[Call], now: float, *, first: bool = False, again: bool = True) -> None:
         try:
-            self.dispatcher.place(calls, now, first=first)
+            self.dispatcher.place(calls, now, first=first, again=again)
         except RaySchedError as error:
             for call in calls:
                 self.on_unsendable(call, error, now)

@@ -4,8 +4,8 @@ A session outlives the executor's process, whose successor reports from a file w
 outlives the Ingress. Each run has a number that is never used again, so a late outcome matches no call.
 
 An executor is gone, and all its calls with it, when
-- Ray reports its death, and no successor reports within `SUCCESSOR_S`, unless short calls were sent ahead
-  to it, which would all fail for the one that has started,
+- Ray reports its death, and no successor reports within `SUCCESSOR_S`, unless it restarts on this machine,
+  or short calls were sent ahead to it, which would all fail for the one that has started,
 - it gives no sign of life for `scheduler.executor_timeout_s`, or
 - another session begins at its address.
 

@@ -41,6 +41,12 @@ def runs_on_ours(table: ExecutorTable, plan: Plan) -> bool:
     return True
 
 
+def is_held_by_originals(table: ExecutorTable, plan: Plan) -> bool:
+    """Return whether one of a DAG's functions is on an executor that has reported as an original one."""
+    holders = (executor for name in plan.names for executor in table.functions.get(name) or ())
+    return any(executor.reported and not executor.takes_runs for executor in holders)
+
+
 def pick_holders(
     table: ExecutorTable, policy: Policy, rng: Rng, plan: Plan, requests: Mapping[str, Request]
 ) -> list[Executor]:

@@ -1,0 +1,72 @@
+"""Accepted calls wait for executors that restart slowly."""
+
+from __future__ import annotations
+
+import random
+from unittest.mock import MagicMock
+
+import pytest
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import DONE, QUEUED, SENT, Call, header_of
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.sessions import SUCCESSOR_S
+from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.policies import load_policy
+from ray_sched.ingress.executor_updates import ExecutorUpdates
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import internal_pb2
+from tests.dags import dag
+
+CONFIG = Config(host="10.0.0.1")
+HERE, THERE = ("10.0.0.1", 0), ("10.0.0.2", 0)
+PID = 7
+
+
+class Ingress:
+    def __init__(self) -> None:
+        self.table = ExecutorTable(CONFIG, places_calls=True)
+        self.owner = CallOwner(CONFIG, self.table, load_policy(CONFIG.policy), random.Random(1), 1, 0.0)
+        self.owner.dispatcher.plans["d"] = plan_of(dag("d", "f"))
+        self.executors = ExecutorUpdates(
+            CONFIG, self.table, self.owner, MagicMock(), MagicMock(), MagicMock()
+        )
+        self.executors.is_restored = True
+
+    def restore_call(self) -> Call:
+        header = header_of(pb.CallHeader(name="d", is_dag=True).SerializeToString())
+        [call] = self.owner.table.add(header, ["id"], [b""], 0.0)
+        self.owner.restore(0.0)
+        return call
+
+    def report(self, address: Address) -> None:
+        status = internal_pb2.ThreadStatus(ip=address[0], tid=address[1], running=True, session=1, pid=PID)
+        self.executors.on_status(status.SerializeToString(), 0.0)
+        self.owner.dispatcher.send_waiting(0.0)
+
+
+@pytest.mark.parametrize("knows_pin", [False, True])
+def test_a_restored_call_of_a_dag_waits_for_the_first_executor(knows_pin: bool) -> None:
+    ingress = Ingress()
+    if knows_pin:
+        ingress.table.pinned(HERE, "f", 0.0)
+    call = ingress.restore_call()
+    assert call.state == QUEUED
+    ingress.report(HERE)
+    assert (call.state, call.detail[:2]) == (SENT, ((HERE,), 1))
+
+
+@pytest.mark.parametrize(
+    ("address", "will_restart", "state"), [(HERE, True, SENT), (HERE, False, DONE), (THERE, True, DONE)]
+)
+def test_the_next_process_is_awaited_on_this_machine(
+    address: Address, will_restart: bool, state: str
+) -> None:
+    ingress = Ingress()
+    call = ingress.restore_call()
+    ingress.report(address)
+    ingress.executors.died(address, will_restart, PID, 0.0)
+    ingress.owner.tick(SUCCESSOR_S)
+    assert call.state == state
