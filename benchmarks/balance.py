@@ -1,12 +1,17 @@
-"""How long work waits, with 8 executors that sleep for random times, against an ideal queue.
+"""How long work takes with executors that sleep, against an ideal queue.
 
-    python -m benchmarks.balance [--seconds 20] [--loads 0.5,0.8,0.95] [--systems ours,ray,dask]
+    python -m benchmarks.balance [--seconds 20] [--rows waiting,distant,many]
+                                 [--loads 0.5,0.8,0.95] [--systems ours,ray,dask]
 
-Calls arrive at random times (Poisson) and take random times (exponential, 50 ms on average; those of a chain
-take a third of it in each of three functions). The ideal is computed from the times that the functions then
-took: one queue, first come, first served, and nothing between a call's end and the next one's start. A
-latency is measured from the moment when the call was due until its result is in the hands of the program that
-made it.
+`waiting` has 8 executors. Calls arrive at random times (Poisson) and take random times (exponential, 50 ms on
+average; those of a chain take a third of it in each of three functions). The ideal is computed from the times
+that the functions then took: one queue, first come, first served, and nothing between a call's end and the
+next one's start. A latency is measured from the moment when the call was due until its result is in the hands
+of the program that made it.
+
+`distant` has 4 executors that are a round trip of 2 ms away, and calls of 10 ms. `many` has 60 executors, and
+calls of 100 ms. Both make all calls at once. The ideal is the time that the functions took, divided by the
+executors. Each row is the median of three rounds.
 
 The program ends with status 1 where ours misses what is to be reached.
 """
@@ -16,6 +21,8 @@ from __future__ import annotations
 import argparse
 import heapq
 import json
+import math
+import os
 import random
 import statistics
 import subprocess
@@ -23,10 +30,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, Final, NamedTuple
 
-from benchmarks.scheduler import Scheduler
+from benchmarks import machines
+from benchmarks.scheduler import START_S, Scheduler
 
 HOST: Final = "127.0.6.14"
 EXECUTORS: Final = 8
@@ -38,6 +46,22 @@ MEAN_TIMES, P99_TIMES = 1.15, 1.2
 CHECKED_LOAD: Final = 0.8
 WAITERS: Final = 400
 WARM_UP_CALLS: Final = 40
+ROUND_TRIP_S: Final = 0.002
+BUSY_TIMES: Final = 1.15
+"""What the rows of `BUSY` are to reach against the ideal."""
+ROUNDS: Final = 3
+
+
+class Busy(NamedTuple):
+    title: str
+    executors: int
+    call_s: float
+
+
+BUSY: Final = {
+    "distant": Busy("10 ms on 4 executors, 2 ms away", 4, 0.01),
+    "many": Busy("100 ms on 60 executors", 60, 0.1),
+}
 
 Begin = Callable[[str, float], Callable[[], list[float]]]
 """Start a call of that kind that takes so long; returns what waits for its result (see `sleep`)."""
@@ -166,6 +190,43 @@ def run(system: str, loads: list[float], seconds: float, seed: int) -> dict[str,
     return found
 
 
+def busy_times(host: str, row: Busy, seconds: float) -> float:
+    """Return how long calls take that keep all executors busy, as times of the ideal."""
+    import ray_sched
+
+    with ray_sched.connect(host) as client:
+        nap = client.function(lambda seconds: (os.getpid(), sleep(seconds)[1]))
+
+        def one_round(each: int) -> tuple[int, float]:
+            began = time.monotonic()
+            calls = [nap(row.call_s) for _ in range(each * row.executors)]
+            pids, took = zip(*(call.result(START_S) for call in calls), strict=True)
+            return len({*pids}), (time.monotonic() - began) / (sum(took) / row.executors)
+
+        deadline = time.monotonic() + START_S
+        while (count := one_round(5)[0]) < row.executors:
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"only {count} of {row.executors} executors run calls")
+        each = math.ceil(seconds / ROUNDS / row.call_s)
+        return statistics.median(one_round(each)[1] for _ in range(ROUNDS))
+
+
+def many(seconds: float) -> float:
+    row = BUSY["many"]
+    with Scheduler(HOST, row.executors):
+        return busy_times(HOST, row, seconds)
+
+
+def distant(seconds: float) -> float:
+    """The program and the group are on one machine, and the executors on another one."""
+    count, head = BUSY["distant"].executors, machines.HEAD
+    with closing(machines.Network(RAY_SCHED_EXECUTOR_MIN_COUNT=str(count))) as network:
+        network.start_ray({network.add(ROUND_TRIP_S): count})
+        network.head.run(f"ray-sched up --host {head} --address {head}:6379 --detach")
+        output = network.head.run(f"python -m benchmarks.balance --alone distant --seconds {seconds}")
+    return float(output.splitlines()[-1])
+
+
 def sleep(given: float | list[float]) -> list[float]:
     """Sleep for so many seconds. Returns them, and for how long this and the functions before it slept."""
     seconds, before = given if isinstance(given, list) else (given, 0.0)
@@ -182,27 +243,44 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seconds", type=float, default=20.0, help="of calls, for each kind and load")
+    parser.add_argument("--seconds", type=float, default=20.0, help="of calls, for each row")
+    parser.add_argument("--rows", default=",".join(["waiting", *BUSY]))
     parser.add_argument("--loads", default="0.5,0.8,0.95")
     parser.add_argument("--systems", default=",".join(SYSTEMS))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--alone", help=argparse.SUPPRESS)
     given = parser.parse_args()
     loads = [float(load) for load in given.loads.split(",")]
+    if given.alone == "distant":
+        print(busy_times(machines.HEAD, BUSY["distant"], given.seconds))
+        return
     if given.alone:
         sys.stdout.write(json.dumps(run(given.alone, loads, given.seconds, given.seed)) + "\n")
         return
-    found = {}
-    for system in given.systems.split(","):
+    rows, found = given.rows.split(","), {}
+    if unknown := {*rows} - {"waiting", *BUSY}:
+        parser.error(f"--rows takes waiting, {', '.join(BUSY)}, not {', '.join(unknown)}")
+    for system in given.systems.split(",") if "waiting" in rows else ():
         command = [sys.executable, "-m", "benchmarks.balance", "--alone", system]
         options = ["--loads", given.loads, "--seconds", str(given.seconds), "--seed", str(given.seed)]
         told = subprocess.run([*command, *options], check=True, stdout=subprocess.PIPE)
         found[system] = json.loads(told.stdout.splitlines()[-1])
-    sys.exit(report(found))
+    missed = report(found) if found else []
+    for name in [name for name in BUSY if name in rows]:
+        title = BUSY[name].title
+        if name == "distant" and not machines.are_possible():
+            print(f"{title}: left out, because {machines.LACKING}")
+            continue
+        times = (distant if name == "distant" else many)(given.seconds)
+        print(f"{title:32}{times:9.2f} times the ideal", flush=True)
+        if times > BUSY_TIMES:
+            missed.append(f"{title}: more than {BUSY_TIMES} times the ideal")
+    print("\n".join(missed) or "All is reached.")
+    sys.exit(bool(missed))
 
 
-def report(found: dict[str, dict[str, list[float]]]) -> int:
-    """Print the table; returns 1 where ours misses what is to be reached."""
+def report(found: dict[str, dict[str, list[float]]]) -> list[str]:
+    """Print the table of `waiting`, and return where ours misses what is to be reached."""
     print(f"{'mean and p99, times the ideal':32}" + "".join(f"{system:>16}" for system in found))
     missed = []
     for row in next(iter(found.values())):
@@ -215,8 +293,7 @@ def report(found: dict[str, dict[str, list[float]]]) -> int:
                 missed.append(f"{row}: more than {MEAN_TIMES} times the mean or {P99_TIMES} times the p99")
             if "ray" in cells and mean > cells["ray"][0]:
                 missed.append(f"{row}: slower than Ray")
-    print("\n".join(missed) or "All is reached.")
-    return bool(missed)
+    return missed
 
 
 if __name__ == "__main__":
