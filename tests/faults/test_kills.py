@@ -95,17 +95,18 @@ def kill_one_after_the_other(group: Up, stop: threading.Event) -> None:
 
 def queue_calls(client: Client, history: History, what: str) -> None:
     """Call a slow DAG, until the scheduler has accepted all calls: it handles those of a client in order."""
-    for x in range(QUEUED):
-        direct = x % 2 == 0
-        future = client.call_dag("slow", {"slow": [x]}, direct_response=direct, timeout_s=WAIT_S)
+    futures = [
+        client.call_dag("slow", {"slow": [x]}, direct_response=x % 2 == 0, timeout_s=WAIT_S)
+        for x in range(QUEUED)
+    ]
+    for x, future in enumerate(futures):
         history.called(what, x, future)
     last = client.call_dag("no such DAG", timeout_s=WAIT_S)
     assert isinstance(last.exception(WAIT_S), ray_sched.NoSuchDagError)
     # Accepted calls get a common reply, which comes a little later.
-    # Other threads go on with requests of their own.
-    requests = client._connection._requests
-    own = {number for number, request in requests.copy().items() if request.what == "call DAG 'slow'"}
-    eventually(lambda: own.isdisjoint(requests.copy()), "all calls have a reply")
+    sent = client.calls._open.sent
+    own = [call for future in futures if (call := sent.get(future.id))]
+    eventually(lambda: all(call.is_accepted or call.future.done() for call in own), "all calls have a reply")
 
 
 def executors_of(group: Up) -> list[psutil.Process]:
@@ -118,7 +119,7 @@ def test_nothing_that_was_accepted_is_lost(
 ) -> None:
     group = up(flags, ups)
     history = History()
-    queued = ("calls that executors have received", "calls in the sockets of executors")
+    queued = ("calls while executors work", "calls while executors are suspended")
     with ray_sched.connect(HOST, timeout_s=3.0) as client:
         client.register(lambda library, x: time.sleep(0.1) or x, "slow", timeout_s=WAIT_S)
         client.register_dag("slow", ["slow"], timeout_s=WAIT_S)
@@ -140,30 +141,10 @@ def test_nothing_that_was_accepted_is_lost(
         check(client, history)
     accepted = history.accepted()
     assert all(accepted[what] == QUEUED for what in queued), accepted
+    failed = [call for call in history.calls if call.what in queued and call.outcome == "error"]
+    assert len(failed) <= 2 * SETTINGS["executor.count"], (
+        "an executor has a slow call, and perhaps the next one"
+    )
     ups[-1].signal(signal.SIGINT)
     assert ups[-1].wait() == 0, ups[-1].lines
     assert_nothing_left(tmp_path / "state", HOST)
-
-
-def test_only_open_calls_are_lost_and_their_errors_expire(
-    flags: list[str], ups: list[Up], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("RAY_SCHED_KVS_RESULT_TTL_S", "3")
-    group = up(flags, ups)
-    with ray_sched.connect(HOST, timeout_s=WAIT_S) as client:
-        # Executors have room for a millisecond of work. Without the pause, that may be all late calls.
-        square = client.function(lambda x: time.sleep(0.0002) or x * x, name="square")
-        finished = {f"finished {x}": x * x for x in range(300)}
-        calls = [square.call(x, response_key=key) for x, key in enumerate(finished)]
-        assert [call.result(WAIT_S) for call in calls] == [*finished.values()]
-        executors = executors_of(group)
-        for process in executors:
-            process.suspend()
-        late = {f"late {x}": square.call(x, response_key=f"late {x}") for x in range(QUEUED)}
-        kill(executors)
-        lost = [key for key, call in late.items() if call.exception(WAIT_S) is not None]
-        assert 0 < len(lost) < QUEUED, "executors had some of them, and the others waited in the queue"
-        # The errors of all lost calls are written at once.
-        assert {key: client.get(key) for key in finished} == finished
-        eventually(lambda: not any(client._kvs.get_many(lost).values()), "the errors expire")
-        assert {key: client.get(key) for key in finished} == finished

@@ -25,7 +25,8 @@ SEED = int(os.environ.get("SEED") or 1)
 CLIENTS = 3
 SETTLE_S = 60.0
 REQUEST_S = 20.0
-CONTINUED = "continued DAG calls"
+RETRIES = 20
+"""More than a call can need."""
 SETTINGS = {
     "executor.count": 3,
     "policy.max_recent_calls": 0,
@@ -40,6 +41,8 @@ class Call:
     what: str
     expected: Any
     future: Any
+    may_fail: bool
+    """Whether the death of an executor may end it."""
     outcome: str = ""
     """`result`, `error`, `not accepted`, or what is wrong."""
 
@@ -54,8 +57,8 @@ class History:
         self.dags: dict[str, str] = {}
         """The state of each DAG: `exists`, `gone`, or `unsure` if an operation got no answer."""
 
-    def called(self, what: str, expected: Any, future: Any) -> None:
-        self.calls.append(Call(what, expected, future))
+    def called(self, what: str, expected: Any, future: Any, *, may_fail: bool = True) -> None:
+        self.calls.append(Call(what, expected, future, may_fail))
 
     def accepted(self) -> Counter[str]:
         return Counter(call.what for call in self.calls if call.outcome != "not accepted")
@@ -80,7 +83,8 @@ class Worker:
 
     def step(self) -> None:
         acts = {
-            self.call: 6,
+            self.call: 4,
+            self.call_with_retries: 4,
             self.call_dag: 9,
             self.call_and_continue: 3,
             self.make_function: 1,
@@ -98,6 +102,18 @@ class Worker:
         function = ray_sched.RemoteFunction(self.client, self.first, "normal")
         self.history.called("calls", x + 1, function(x))
 
+    def call_with_retries(self) -> None:
+        x = self.rng.randrange(1000)
+        by_kind: dict[str, dict[str, Any]] = {
+            "calls": {},
+            "jobs": {"detached": True},
+            "calls with a key": {"key": f"{self.number} {x}"},
+        }
+        kind = self.rng.choice([*by_kind])
+        function = ray_sched.RemoteFunction(self.client, self.first, "normal")
+        future = function.options(retries=RETRIES, **by_kind[kind])(x)
+        self.history.called(f"repeated {kind}", x + 1, future, may_fail=False)
+
     def call_dag(self) -> None:
         x, direct = self.rng.randrange(1000), self.rng.random() < 0.3
         future = self.client.call_dag(self.dag, {self.first: [x]}, direct_response=direct)
@@ -107,7 +123,7 @@ class Worker:
         x = self.rng.randrange(1000)
         again = ray_sched.Continuation(self.dag, {})
         future = self.client.call_dag(self.dag, {self.first: [x]}, continuation=again)
-        self.history.called(CONTINUED, 2 * (2 * (x + 1) + 1), future)
+        self.history.called("continued DAG calls", 2 * (2 * (x + 1) + 1), future)
 
     def make_function(self) -> None:
         self.made += 1
@@ -163,16 +179,11 @@ def settle(history: History) -> None:
         except ray_sched.TimedOutError:
             # If the scheduler never replied to the call, the future ends with this error.
             call.outcome = "not accepted" if call.future.done() else "no result"
-        except ray_sched.ExecutionError:
-            call.outcome = "error"
-        except ray_sched.NoResourcesError as error:
-            # A continuation may find no executor, because a killed one does not have its function again yet.
-            # For other calls, the scheduler's reply says so.
-            was_reply = str(error).startswith("call ")
-            call.outcome = "error" if call.what == CONTINUED else f"refused after it was accepted: {error}"
-            call.outcome = "not accepted" if was_reply else call.outcome
-        except ray_sched.FunctionNotFoundError:
-            call.outcome = "a registered function was not found"
+        except ray_sched.ExecutorDiedError as error:
+            call.outcome = "error" if call.may_fail else f"not repeated after {error!r}"
+        except ray_sched.RaySchedError as error:
+            is_refusal = isinstance(error, ray_sched.NoResourcesError) and str(error).startswith("call ")
+            call.outcome = "not accepted" if is_refusal else repr(error)
         else:
             call.outcome = "result" if value == call.expected else f"{value!r} instead of {call.expected!r}"
 
