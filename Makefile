@@ -124,7 +124,7 @@ faults: export SECONDS ?= 120
 faults: export SEED ?= 1
 faults: export SEEDS ?= 100
 faults: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest tests/faults --log-cli-level=INFO $(ARGS)
+	$(BIN)/python -m pytest tests/faults tests/guarantees --log-cli-level=INFO $(ARGS)
 
 check: $(VENV)/.installed-dev docs
 	$(BIN)/ruff check .

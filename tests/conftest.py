@@ -20,7 +20,7 @@ os.environ.update(OWN_CLUSTER)  # before a test imports Ray
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
 
-BY_FILE = ("cli", "client", "cluster", "control", "faults", "ingress", "nodes", "observe")
+BY_FILE = ("cli", "client", "cluster", "control", "faults", "guarantees", "ingress", "nodes", "observe")
 """Folders whose files can run at the same time, since they share neither a cluster nor an address."""
 SECOND_GROUP = ("tests/system/test_http", "tests/system/test_one_port", "tests/system/web_page")
 """These tests get a group of their own, because one process would need too long for all of `tests/system`."""
@@ -29,6 +29,8 @@ FIRST = (
     "tests/system",
     SECOND_GROUP[0],
     "tests/programs",
+    "tests/guarantees/test_machines.py",
+    "tests/guarantees/test_processes.py",
     "tests/nodes/test_elastic.py",
     "tests/cli/test_cli.py",
     "tests/cluster/launch/test_own_group.py",

@@ -65,6 +65,7 @@ LIVES_ON = {
     "closes_its_client": "start(); client.close(); wait()",
     "ends": "start()",
     "has_detached_calls": "start(detached=True); wait()",
+    "has_calls_with_keys": "start(key=os.getcwd()); wait()",
 }
 """Programs whose calls go on. All but the first one are killed if they wait."""
 

@@ -1,0 +1,301 @@
+"""What docs/guarantees.md promises when processes end or are killed. All tests share one group."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import zlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import psutil
+import pytest
+
+import ray_sched
+from ray_sched.client.client import Client
+from tests.commands import PATIENCE_S, Up, run
+from tests.faults.test_kills import actors_of, kill
+from tests.guarantees.calls import KINDS, SLOW_S, Calls, each, lines, note, outcome
+from tests.waiting import eventually
+from tests.without_extras import extras_hidden
+
+HOST = "127.0.19.4"
+EXECUTOR_TIMEOUT_S = 7
+PROGRAM = f"""
+import sys, time, zlib
+from pathlib import Path
+import ray_sched
+from tests.guarantees.calls import note
+
+client, folder = ray_sched.connect("{HOST}"), Path(sys.argv[1])
+"""
+
+pytestmark = pytest.mark.cluster
+
+
+class Group:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.start()
+
+    def start(self) -> None:
+        self.up = Up(
+            "--host", HOST, "--executors", "3", "--no-web", "--kvs-path", str(self.folder / "kvs.db")
+        )
+        self.up.wait_for("Stop it with Ctrl-C")
+
+    def actor(self, name: str) -> psutil.Process:
+        [process] = [process for process in actors_of(self.up) if name in process.name()]
+        return process
+
+    def kill(self) -> None:
+        command = psutil.Process(self.up.process.pid)
+        kill([*command.children(recursive=True), command])
+        self.up.wait()
+
+
+@pytest.fixture(scope="module")
+def shared_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
+    folder = tmp_path_factory.mktemp("group")
+    with extras_hidden(), pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_SCHED_STATE_DIR", str(folder / "state"))
+        patch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(folder / "runtime"))
+        patch.setenv("RAY_SCHED_SCHEDULER_EXECUTOR_TIMEOUT_S", str(EXECUTOR_TIMEOUT_S))
+        group = Group(folder)
+        yield group
+        if group.up.process.poll() is None:
+            group.up.signal(signal.SIGINT)
+        group.up.wait()
+
+
+@pytest.fixture
+def group(shared_group: Group) -> Group:
+    if shared_group.up.process.poll() is not None:
+        shared_group.start()
+    return shared_group
+
+
+@pytest.fixture
+def client(group: Group, tmp_path: Path) -> Iterator[Client]:
+    client = ray_sched.connect(HOST, timeout_s=SLOW_S)
+    yield client
+    client.close()
+    for folder in filter(Path.is_dir, tmp_path.iterdir()):  # a test that fails leaves no executor busy
+        Calls(folder).let_end()
+
+
+def ended_running_waiting(client: Client, folder: Path, **options: object) -> tuple[Calls, Calls, Calls]:
+    """Return calls in each state. Those that run take all executors, and the others end as soon as they
+    run."""
+    ended = Calls(folder / "ended").let_end().make(client, **options)
+    assert ended.outcomes() == each(1)
+    running = Calls(folder / "running").make(client, **options).wait_until_running()
+    waiting = Calls(folder / "waiting").let_end().make(client, **options)
+    futures = waiting.futures.values()
+    eventually(
+        lambda: not any(future.running() for future in futures), "calls that were sent ahead come back"
+    )
+    return ended, running, waiting
+
+
+def run_program(code: str, folder: Path) -> None:
+    subprocess.run([sys.executable, "-c", PROGRAM + code, folder], check=True, timeout=PATIENCE_S)
+
+
+def assert_kept(calls: Calls, expected: object) -> None:
+    """Another program finds the outcomes of the job and of the key, and the key does not run again."""
+    before = calls.runs()
+    with ray_sched.connect(HOST, timeout_s=SLOW_S) as other:
+        assert outcome(other.future(calls.futures["job"].id)) == expected
+        assert outcome(other.future(calls.key)) == expected
+        assert calls.repeat_key(other) == expected
+    assert calls.runs() == before
+
+
+def assert_lines(client: Client, folder: Path, expected: Mapping[str, list[str]]) -> None:
+    """The files get these lines, in any order, and have no others once all executors run later calls."""
+
+    def wrong() -> dict[str, list[str]]:
+        found = {name: sorted(lines(folder / name)) for name in expected}
+        return {name: got for name, got in found.items() if got != sorted(expected[name])}
+
+    eventually(lambda: not wrong(), "all calls run", SLOW_S, wrong)
+    assert Calls(folder / "last").make(client).wait_until_running().let_end().outcomes() == each(1)
+    assert not wrong()
+
+
+# --- nothing fails ---
+
+
+def test_a_future_knows_whether_its_call_runs(client: Client, tmp_path: Path) -> None:
+    ended, running, waiting = ended_running_waiting(client, tmp_path)
+    for calls in ended, running, waiting:
+        assert {kind: future.running() for kind, future in calls.futures.items()} == each(calls is running)
+
+
+def test_kept_results_come_without_the_store(group: Group, client: Client, tmp_path: Path) -> None:
+    calls, store = Calls(tmp_path / "calls").make(client).wait_until_running(), group.actor("Kvs")
+    store.suspend()
+    try:
+        assert calls.let_end().outcomes() == each(1)
+    finally:
+        store.resume()
+    assert_kept(calls, 1)
+
+
+def test_a_function_that_holds_the_gil_is_not_given_up(client: Client, tmp_path: Path) -> None:
+    def hold(path: Path) -> int:
+        run = note(path)
+        ctypes.PyDLL(None).sleep(EXECUTOR_TIMEOUT_S + 3)  # unlike `CDLL`, it keeps the GIL
+        return run
+
+    assert outcome(client.function(hold).options(retries=1)(tmp_path / "runs")) == 1
+    assert len(lines(tmp_path / "runs")) == 1
+
+
+# --- a program ends ---
+
+
+def test_all_calls_run_after_their_program_has_ended(client: Client, tmp_path: Path) -> None:
+    """Short calls are sent ahead, so those behind a slow one are returned when the program is gone."""
+    code = """
+@client.function
+def step(kind, number):
+    if number == 20:
+        while not (folder / "gone").exists():
+            time.sleep(0.05)
+    if kind:
+        with open(f"{folder}/{kind}", "a") as file:
+            print(number, file=file)
+
+list(client.map(step, [""] * 300, [0] * 300))
+for number in range(201):
+    step("plain", number)
+for number in range(201):
+    step.options(detached=True, time_limit_s=100)("job", number)
+for number in range(201):
+    step.options(key=f"{folder} {number}")("key", number)
+"""
+    run_program(code, tmp_path)
+    (tmp_path / "gone").touch()
+    assert_lines(client, tmp_path, {kind: [*map(str, range(201))] for kind in KINDS})
+
+
+def test_retries_need_no_program(client: Client, tmp_path: Path) -> None:
+    code = """
+@client.function
+def fail(name, *others):
+    note(folder / name)
+    raise ValueError(name)
+
+same = client.function(lambda x: x)
+chain = client.dag(lambda name: fail(same(name)))
+branches = client.dag(lambda name: fail(same(name), same(name)))
+
+fail.options(retries=3)("plain")
+fail.options(retries=3, detached=True)("job")
+fail.options(retries=3, key=str(folder))("key")
+fail.options(retries=3, retry_on=(KeyError,))("other error")
+chain.options(retries=3)("chain")
+branches.options(retries=3)("branches")
+results = client.map(fail.options(retries=3), ["item 0", "item 1"])
+"""
+    busy = Calls(tmp_path / "busy").make(client).wait_until_running()
+    run_program(code, tmp_path)
+    busy.let_end()
+    expected = dict.fromkeys([*KINDS, "chain", "branches", "item 0", "item 1"], 4) | {"other error": 1}
+    assert_lines(client, tmp_path, {name: [""] * runs for name, runs in expected.items()})
+    with pytest.raises(ValueError, match="key"):
+        client.future(str(tmp_path)).result(SLOW_S)
+
+
+def test_large_arguments_outlive_their_program(client: Client, tmp_path: Path) -> None:
+    code = """
+check = client.function(lambda name, data: note(folder / name, zlib.crc32(data)))
+data = (folder / "data").read_bytes()
+check("plain", data)
+check.options(detached=True)("job", data)
+check.options(key=str(folder))("key", data)
+client.dag(lambda data: check("dag", data))(data)
+"""
+    (tmp_path / "data").write_bytes(data := os.urandom(5_000_000))
+    busy = Calls(tmp_path / "busy").make(client).wait_until_running()
+    run_program(code, tmp_path)
+    busy.let_end()
+    assert_lines(client, tmp_path, {name: [str(zlib.crc32(data))] for name in (*KINDS, "dag")})
+
+
+# --- processes of the group are killed ---
+
+
+@pytest.mark.parametrize(("retries", "expected"), [(0, "ExecutorDiedError"), (1, 2)])
+def test_an_executor_dies(client: Client, tmp_path: Path, retries: int, expected: object) -> None:
+    _, running, waiting = ended_running_waiting(client, tmp_path, retries=retries)
+    kill([*map(psutil.Process, running.pids())])
+    assert running.let_end().outcomes() == each(expected)
+    assert waiting.outcomes() == each(1)
+    assert (running.runs(), waiting.runs()) == (each(1 + retries), each(1))
+    assert_kept(running, expected)
+
+
+def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, tmp_path: Path) -> None:
+    calls = Calls(tmp_path / "calls").make(client).wait_until_running().let_end()
+    executor = psutil.Process(calls.pids().pop())
+    square = client.function(lambda x: x * x)
+    finished = {f"{tmp_path} {x}": x * x for x in range(300)}
+    assert [*map(outcome, [square.call(x, response_key=key) for x, key in enumerate(finished)])] == [
+        *finished.values()
+    ]
+    executor.suspend()
+    late = [square(x) for x in range(3000)]
+    eventually(late[-1].done, "the other executors take the rest", SLOW_S)
+    assert sum(future.running() for future in late if not future.done()) > 1
+    kill([executor])
+    assert [*map(outcome, late)] == [x * x for x in range(3000)]
+    assert {key: client.get(key) for key in finished} == finished
+
+
+def test_the_ingress_dies(group: Group, client: Client, tmp_path: Path) -> None:
+    all_calls = _, running, _ = ended_running_waiting(client, tmp_path, retries=1)
+    ingress = group.actor("Ingress")
+    ingress.suspend()
+    running.let_end().wait_until_ended()  # their results are lost with it
+    kill([ingress])
+    for calls in all_calls:
+        assert (calls.outcomes(), calls.runs()) == (each(1), each(1))
+        assert_kept(calls, 1)
+
+
+def test_all_processes_die(group: Group, client: Client, tmp_path: Path) -> None:
+    ended, running, waiting = ended_running_waiting(client, tmp_path)
+    group.kill()
+    group.start()
+    for calls, expected in (ended, 1), (running.let_end(), "ExecutorDiedError"), (waiting, 1):
+        assert (calls.outcomes(), calls.runs()) == (each(expected), each(1))
+        assert_kept(calls, expected)
+
+
+def test_the_head_loses_its_journal(group: Group, client: Client, tmp_path: Path) -> None:
+    ended, running, waiting = ended_running_waiting(client, tmp_path)
+    client.get(ended.futures["job"].id), client.get(ended.key)  # they are in the store
+    group.kill()
+    shutil.rmtree(group.folder / "runtime")
+    group.start()
+    lost = each("NotRunningError")
+    assert (running.let_end().outcomes(), running.runs()) == (lost | {"key": 2}, each(1) | {"key": 2})
+    assert (waiting.outcomes(), waiting.runs()) == (lost | {"key": 1}, each(0) | {"key": 1})
+    assert [outcome(client.future(name)) for name in (ended.futures["job"].id, ended.key)] == [1, 1]
+    assert ended.repeat_key(client) == 2
+
+
+def test_down_ends_open_calls_with_an_error(group: Group, client: Client, tmp_path: Path) -> None:
+    _, running, waiting = ended_running_waiting(client, tmp_path, retries=1)
+    stopped = run("down", "--host", HOST)
+    assert stopped.returncode == 0, stopped.stderr
+    group.up.wait()
+    assert (running.outcomes(), running.runs()) == (each("ExecutorDiedError"), each(1))
+    assert (waiting.outcomes(), waiting.runs()) == (each("NoResourcesError"), each(0))
