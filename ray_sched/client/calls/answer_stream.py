@@ -109,6 +109,7 @@ class AnswerStream:
             stream = parse(pb.Confirmation, reply[0]).stream
             if stream not in self._streams:
                 self._begin(stream)
+            self._id = stream  # the first message of an earlier stream may have come late
 
     def _begin(self, stream: int) -> Incoming:
         new = Incoming()
