@@ -107,6 +107,7 @@ class Components:
         self.lock = threading.Lock()
         self.unlocked = Unlocked(self.lock)
         self.stopping = threading.Event()
+        self._closing = threading.Lock()
         self.load = ExecutorLoad()
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
         self._context = new_context()
@@ -238,6 +239,8 @@ class Components:
 
     def close(self) -> None:
         """Close what the next process of this executor needs. May be called again."""
+        if not self._closing.acquire(blocking=False):  # by now the files may be those of the next process
+            return
         self.async_calls.close()
         self.unfinished.close()
         self._guarded_path.unlink(missing_ok=True)

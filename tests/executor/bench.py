@@ -1,4 +1,4 @@
-"""Executors with a real key-value store, and a fake scheduler and client."""
+"""Executors with a real key-value store, and a fake client, original scheduler and Ingress."""
 
 from __future__ import annotations
 
@@ -11,21 +11,25 @@ from types import TracebackType
 from typing import Any
 
 import cloudpickle
+import pytest
 
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports
+from tests.executor.played_ingress import PlayedIngress
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import Mailbox, Pusher
 
 _ids = itertools.count(1)
+both_ways = pytest.mark.parametrize("bench", ["original", "ingress"], indirect=True)
+"""Runs a test twice: `Bench.call` and `Bench.call_dag` send messages of the original protocol, or runs."""
 
 
 def is_readable(descriptor: int) -> bool:
@@ -36,8 +40,12 @@ def is_readable(descriptor: int) -> bool:
 
 
 class Bench:
-    def __init__(self, ip: str, folder: Path) -> None:
+    def __init__(self, ip: str, folder: Path, way: str = "original") -> None:
         self.ip = ip
+        self.ingress = PlayedIngress(ip)
+        self._sends_runs = way == "ingress"
+        self._runs: dict[str, int] = {}
+        """By the keys of their results."""
         self.config = Config(host=ip).replace(
             **{"executor.runtime_dir": str(folder), "constants.reload_period_s": 0.1, "kvs.timeout_s": 1.0}
         )
@@ -55,10 +63,15 @@ class Bench:
                 "mgmt_depart": ports.tcp(ip, ports.MGMT_DEPART),
                 "mgmt_statistics": ports.tcp(ip, ports.MGMT_STATISTICS),
                 "answer": f"tcp://{ip}:9000",
-            }
+            },
+            self._on_message,
         )
         self.answer_address = f"tcp://{ip}:9000"
         self.executors: list[ExecutorServer] = []
+
+    def _on_message(self, kind: str, raw: bytes) -> None:
+        if kind == "status":
+            self.ingress.on_status(internal.ThreadStatus.FromString(raw))
 
     def __enter__(self) -> Bench:
         return self
@@ -69,6 +82,7 @@ class Bench:
         for executor in self.executors:
             executor.stop()
         self.scheduler.close()
+        self.ingress.close()
         self.pusher.close()
         self.kvs.close()
         self.kvs_server.stop()
@@ -77,9 +91,10 @@ class Bench:
     def start(self, tid: int = 0, *, config: Config | None = None, **options: Any) -> ExecutorServer:
         """Start an executor, and wait for its first status."""
         executor = ExecutorServer(config or self.config, tid, **options)
+        before = len(self.statuses(lambda status: status.tid == tid and status.running, 0))
         executor.start()
         self.executors.append(executor)
-        self.statuses(lambda status: status.tid == tid)
+        self.statuses(lambda status: status.tid == tid and status.running, before + 1)
         return executor
 
     # --- what clients and the scheduler send ---
@@ -107,6 +122,11 @@ class Bench:
     def call(self, name: str, *arguments: Any, tid: int = 0, consistency: int = cb.NORMAL) -> str:
         """Call a function, and return the key of its result."""
         key = f"result-{next(_ids)}"
+        if self._sends_runs:
+            self._runs[key] = self.ingress.run(
+                name, *arguments, tid=tid, consistency=consistency, result_key=key
+            )
+            return key
         call = cb.FunctionCall(name=name, response_key=key, consistency=consistency)
         call.arguments.values.extend(map(to_value, arguments))
         self.push(ports.CLASSIC.call + tid, call.SerializeToString())
@@ -119,8 +139,13 @@ class Bench:
         self.push(ports.CLASSIC.trigger + tid, trigger.SerializeToString())
 
     def call_dag(self, dag: cb.Dag, places: dict[str, int], *arguments: Any, **fields: Any) -> str:
-        """Call a DAG. The first function gets `arguments`."""
+        """Call a DAG. The first function gets `arguments`. An Ingress sends a chain to one executor."""
         call_id = f"call-{next(_ids)}"
+        if self._sends_runs:
+            first, key = dag.functions[0].name, fields.pop("output_key", call_id)
+            given = {each.name: arguments if each.name == first else () for each in dag.functions}
+            self._runs[key] = self.ingress.chain(given, places[first], result_key=key, **fields)
+            return call_id
         for name, tid in places.items():
             self.schedule(schedule_of(dag, name, call_id, self.ip, places, arguments, **fields), tid)
         for name, tid in places.items():
@@ -137,6 +162,11 @@ class Bench:
         return loads(self.lattice(key).value)  # type: ignore[attr-defined]
 
     def lattice(self, key: str) -> Lattice:
+        """Return what is stored at a key, or what an Ingress would store there."""
+        if key in self._runs:
+            outcome = self.ingress.outcome(self._runs[key])
+            kind = outcome.lattice_type
+            return parse_lattice(kind, outcome.stored) if kind else LWW(1, outcome.value)
         found: list[Lattice | None] = []
         eventually(lambda: found.append(self.kvs.get(key)) or found[-1], f"a result is stored at {key}")
         assert found[-1] is not None

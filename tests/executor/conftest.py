@@ -13,8 +13,8 @@ _ips = itertools.cycle(f"127.0.3.{number}" for number in range(1, 100))
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
+def bench(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bench]:
     """A bench without executors, on an address of its own."""
-    with Bench(next(_ips), tmp_path) as bench:
+    with Bench(next(_ips), tmp_path, getattr(request, "param", "original")) as bench:
         yield bench
     own_modules.set_has_program(True)  # an executor may have owned this process

@@ -20,9 +20,11 @@ from ray_sched.errors import ExecutionError, ExecutorDiedError
 from ray_sched.executor.process import memory_guard
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import to_value
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from tests.executor.bench import Bench, chain, failure, schedule_of
+from tests.executor.bench import Bench, both_ways, chain, failure, schedule_of
+from tests.executor.played_ingress import arguments_of
 from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
@@ -38,8 +40,11 @@ ENDED = ("ERROR: the executor ended while it ran this call", cb.EXECUTION_ERROR)
 class Hanging:
     """Its pickle takes a while to load, as an import may."""
 
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+
     def __reduce__(self) -> tuple[object, ...]:
-        return time.sleep, (3.0,)
+        return time.sleep, (self.seconds,)
 
 
 @contextmanager
@@ -50,7 +55,7 @@ def program(bench: Bench, owns_process: bool = False, **changes: object) -> Iter
         process.stdin.write(pickle.dumps((bench.config.replace(**changes), owns_process)))
         process.stdin.close()
         try:
-            bench.scheduler.wait_for("status")
+            bench.statuses(lambda status: status.pid == process.pid and status.running)
             yield process
         finally:
             process.kill()
@@ -58,7 +63,7 @@ def program(bench: Bench, owns_process: bool = False, **changes: object) -> Iter
 
 def test_a_pin_is_refused_if_loading_hangs(bench: Bench) -> None:
     stuck = threading.Event()
-    bench.register("hang", Hanging())
+    bench.register("hang", Hanging(3.0))
     config = bench.config.replace(**{"executor.load_timeout_s": 0.3})
     bench.start(config=config, on_stuck=stuck.set)
     answer = bench.pin("hang")
@@ -100,29 +105,42 @@ def test_the_next_process_answers_unfinished_calls(bench: Bench) -> None:
 
 
 def test_the_next_process_says_what_happened_to_each_call(bench: Bench) -> None:
-    journals = Path(bench.config.executor.runtime_dir)
-
-    def end(library):  # type: ignore[no-untyped-def]
-        while not any(b"behind" in file.read_bytes() for file in journals.glob("*.journal")):
-            time.sleep(0.01)
-        os._exit(3)
-
-    bench.register("end", end)
+    journals, ingress = Path(bench.config.executor.runtime_dir), bench.ingress
+    bench.register("end", lambda library, ends: os._exit(3) if ends else "done")
     with program(bench) as process:
-        for number, key in enumerate(("greedy", "behind")):
-            call = cb.FunctionCall(name="end", id=f"call-{number}", response_key=key)
-            call.reply_to = bench.answer_address
-            bench.push(ports.CLASSIC.call, call.SerializeToString())
+        done, greedy, behind = ingress.send(
+            pb.CallHeader(name="end"), [*map(arguments_of, (False, True, True))]
+        )
         assert process.wait(WAIT_S) == 3
+    session = ingress.sessions[0]
     (journal,) = journals.glob("*.journal")
     journal.with_suffix(memory_guard.SUFFIX).write_text("1 2\nmemory ran out")
     with program(bench, owns_process=True):
-        assert failure(bench.result("greedy")) == ("ERROR: memory ran out", cb.EXECUTION_ERROR)
-        causes = [cb.Value.FromString(bench.lattice(key).value).error.cause for key in ("greedy", "behind")]
-    assert causes == [cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.NOT_STARTED]
+        assert ingress.result(done) == "done"
+        assert failure(ingress.result(greedy)) == ("ERROR: memory ran out", cb.EXECUTION_ERROR)
+        assert cb.Value.FromString(ingress.outcome(greedy).value).error.cause == cb.RemoteError.OUT_OF_MEMORY
+        assert [ingress.outcome(run).kind for run in (greedy, behind)] == [
+            pb.Outcome.FAILED,
+            pb.Outcome.RETURNED,
+        ]
+        assert ingress.sessions[0] == session
+        assert ingress.result(ingress.run("end", False)) == "done"
 
 
-@pytest.mark.parametrize(("crash", "signal"), [("ctypes.string_at(0)", "SIGSEGV"), ("os.abort()", "SIGABRT")])
+def test_calls_behind_a_function_that_does_not_load_are_returned(bench: Bench) -> None:
+    bench.register("hang", Hanging(WAIT_S))
+    with program(bench, **{"executor.load_timeout_s": 0.3}) as process:
+        runs = bench.ingress.send(pb.CallHeader(name="hang"), [cb.Arguments()] * 2)
+        assert process.wait(WAIT_S) == 1
+    bench.start()
+    assert [bench.ingress.outcome(run).kind for run in runs] == [pb.Outcome.MAY_RETRY, pb.Outcome.RETURNED]
+
+
+@pytest.mark.parametrize(
+    ("bench", "crash", "signal"),
+    [("original", "ctypes.string_at(0)", "SIGSEGV"), ("ingress", "os.abort()", "SIGABRT")],
+    indirect=["bench"],
+)
 def test_the_error_of_a_crash_has_the_signal_and_the_stack(bench: Bench, crash: str, signal: str) -> None:
     def end(library):  # type: ignore[no-untyped-def]
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -154,6 +172,7 @@ def test_an_unfinished_branch_does_not_overwrite_the_result(bench: Bench) -> Non
     assert failure(bench.result("open")) == ENDED
 
 
+@both_ways
 def test_a_stop_frees_the_ports_while_a_function_runs(bench: Bench) -> None:
     def wait(library):  # type: ignore[no-untyped-def]
         library.put("started", True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import threading
 from collections.abc import Sequence
@@ -12,18 +13,18 @@ import numpy as np
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.core.calls.lost_calls import OpenCalls
 from ray_sched.errors import PortTakenError
 from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.executor.run import run_thread
 from ray_sched.kvs.lattices import LWW, MultiCausal, SetLattice, SingleCausal
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization.values import dumps, error_value, loads, to_value
+from ray_sched.serialization.values import dumps, error_value, loads
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import ports
-from tests.executor.bench import Bench, chain, failure, schedule_of
+from tests.executor.bench import Bench, both_ways, chain, failure, schedule_of
 from tests.waiting import WAIT_S, eventually
+from tests.wire.fakes import Mailbox
 
 
 def incr(library, number):  # type: ignore[no-untyped-def]
@@ -40,8 +41,11 @@ def square(library, number):  # type: ignore[no-untyped-def]
 def test_an_executor_reports_its_start(bench: Bench) -> None:
     bench.start(3, kind="gpu")
     (status,) = bench.statuses()
+    assert status.session
+    for name in ("session", "oldest_report", "last_run_age_us"):
+        status.ClearField(name)
     assert status == internal.ThreadStatus(
-        ip=bench.ip, tid=3, running=True, type=internal.GPU, has_load=True, takes_batch=True
+        ip=bench.ip, tid=3, running=True, type=internal.GPU, pid=os.getpid()
     )
 
 
@@ -111,11 +115,11 @@ def test_a_call_from_a_program_without_python_gets_json(bench: Bench) -> None:
     bench.start()
 
     def call(name: str, *arguments: bytes, keywords: Sequence[str] = ()) -> cb.Value:
-        sent = cb.FunctionCall(name=name, response_key=f"json-{len(results)}", as_json=True)
-        sent.arguments.values.extend(cb.Value(body=each, type=cb.JSON) for each in arguments)
-        sent.arguments.keywords.extend(keywords)
-        bench.push(ports.CLASSIC.call, sent.SerializeToString())
-        results.append(cb.Value.FromString(bench.lattice(sent.response_key).value))  # type: ignore[attr-defined]
+        given = cb.Arguments(
+            values=[cb.Value(body=each, type=cb.JSON) for each in arguments], keywords=keywords
+        )
+        (run,) = bench.ingress.send(pb.CallHeader(name=name, as_json=True), [given])
+        results.append(cb.Value.FromString(bench.ingress.outcome(run).value))
         return results[-1]
 
     results: list[cb.Value] = []
@@ -145,6 +149,7 @@ def test_a_call_is_answered_in_the_store(bench: Bench) -> None:
     assert len(bench.statuses(count=2)) == 2
 
 
+@both_ways
 def test_an_error_is_answered_as_the_legacy_error_value(bench: Bench) -> None:
     def fail(library):  # type: ignore[no-untyped-def]
         raise ValueError("no luck")
@@ -156,6 +161,7 @@ def test_an_error_is_answered_as_the_legacy_error_value(bench: Bench) -> None:
         assert failure(bench.result(key)) == ("ERROR", cb.FUNC_NOT_FOUND)
 
 
+@both_ways
 def test_nothing_that_a_function_raises_ends_the_executor(bench: Bench) -> None:
     def fail(library, kind):  # type: ignore[no-untyped-def]
         raise kind
@@ -167,6 +173,7 @@ def test_nothing_that_a_function_raises_ends_the_executor(bench: Bench) -> None:
         assert failure(result) == (f"ERROR: {kind.__name__}", cb.EXECUTION_ERROR)
 
 
+@both_ways
 def test_results_and_arguments_that_do_not_pickle_are_errors(bench: Bench) -> None:
     bench.register("lock", lambda library: threading.Lock())
     bench.start()
@@ -178,8 +185,11 @@ def test_results_and_arguments_that_do_not_pickle_are_errors(bench: Bench) -> No
     bench.push(ports.CLASSIC.call, call.SerializeToString())
     text, code = failure(bench.result("broken"))
     assert ("no_such_module" in text, code) == (True, cb.EXECUTION_ERROR)
+    (run,) = bench.ingress.send(pb.CallHeader(name="lock"), [call.arguments])
+    assert failure(bench.ingress.result(run)) == (text, code)
 
 
+@both_ways
 def test_a_class_is_instantiated_once(bench: Bench) -> None:
     class Counter:
         def __init__(self, library, start):  # type: ignore[no-untyped-def]
@@ -198,6 +208,7 @@ def test_a_class_is_instantiated_once(bench: Bench) -> None:
     assert bench.result(bench.call("counter", 1, tid=2)) == (12, where, where)
 
 
+@both_ways
 def test_a_function_that_is_registered_again_takes_effect(bench: Bench) -> None:
     bench.register("pinned", lambda library: 1)
     bench.register("cached", lambda library: 1)
@@ -209,6 +220,7 @@ def test_a_function_that_is_registered_again_takes_effect(bench: Bench) -> None:
         eventually(lambda name=name: bench.result(bench.call(name)) == 2, "the new one is called")
 
 
+@both_ways
 def test_references_are_replaced_by_their_values(bench: Bench) -> None:
     bench.register("join", lambda library, *parts: list(parts))
     bench.start()
@@ -225,6 +237,7 @@ def test_references_are_replaced_by_their_values(bench: Bench) -> None:
     assert bench.result(key) == [1, "b", b"\x08\x01 raw", 7, [1]]
 
 
+@both_ways
 def test_a_reference_to_a_failed_call_fails_with_its_error(bench: Bench) -> None:
     bench.register("length", lambda library, value: len(value))
     bench.start()
@@ -234,6 +247,7 @@ def test_a_reference_to_a_failed_call_fails_with_its_error(bench: Bench) -> None
     assert code == cb.EXECUTION_ERROR
 
 
+@both_ways
 def test_the_history_has_the_line_that_failed(bench: Bench) -> None:
     def fail(library):  # type: ignore[no-untyped-def]
         raise ValueError("no luck")
@@ -257,6 +271,7 @@ def test_a_continuation_that_is_too_large_for_a_scheduler_is_an_error_for_its_ca
     assert code == cb.EXECUTION_ERROR
 
 
+@both_ways
 def test_references_to_one_key_give_one_object(bench: Bench) -> None:
     def ids(library, *arguments):  # type: ignore[no-untyped-def]
         return len({id(argument) for argument in arguments}), type(arguments[-1]).__name__
@@ -270,6 +285,7 @@ def test_references_to_one_key_give_one_object(bench: Bench) -> None:
         assert bench.result(bench.call("ids", whole, whole, raw)) == (2, "bytes")
 
 
+@both_ways
 def test_a_call_waits_for_the_keys_of_its_arguments_while_others_run(bench: Bench) -> None:
     bench.register("same", lambda library, *values: list(values))
     bench.register("put", lambda library, key: library.put(key, f"of {key}"))
@@ -288,23 +304,22 @@ def test_a_whole_chain_goes_on_when_a_key_of_a_later_function_exists(bench: Benc
     bench.register("first", lambda library: "first")
     bench.register("second", lambda library, late, before: [late, before])
     executor = bench.start()
-    schedule = schedule_of(chain("first", "second"), "first", "chain", bench.ip, {"first": 0}, whole=True)
-    schedule.arguments["second"].values.append(to_value(CloudburstReference("late")))
-    bench.schedule(schedule, 0)
+    run = bench.ingress.chain({"first": [], "second": [CloudburstReference("late")]})
     eventually(lambda: executor.status()["waiting"] == 1)
     bench.kvs.put_bytes("late", dumps("late"))
-    assert bench.result("chain") == ["late", "first"]
+    assert bench.ingress.result(run) == ["late", "first"]
+    assert [each.function for each in executor.runs_after(0)] == ["first", "second"]
 
 
+@both_ways
 def test_a_call_that_waits_for_a_key_can_be_cancelled_or_time_out(bench: Bench) -> None:
     bench.register("same", lambda library, value: value)
     executor = bench.start()
-    call = cb.FunctionCall(name="same", id="id", response_key="cancelled")
-    call.arguments.values.append(to_value(CloudburstReference("never")))
-    bench.push(ports.CLASSIC.call, call.SerializeToString())
+    run = bench.ingress.run("same", CloudburstReference("never"))
     eventually(lambda: executor.status()["waiting"] == 1)
-    bench.push(ports.CLASSIC.call, cb.FunctionCall(id="id", cancel=cb.RUNNING).SerializeToString())
-    assert failure(bench.result("cancelled"))[0] == "ERROR: was cancelled before it started"
+    bench.ingress.cancel(run)
+    assert bench.ingress.outcome(run).kind == pb.Outcome.CANCELLED
+    assert failure(bench.ingress.result(run))[0] == "ERROR: was cancelled before it started"
     bench.start(1, config=bench.config.replace(**{"executor.reference_timeout_s": 0.1}))
     text, code = failure(bench.result(bench.call("same", CloudburstReference("never"), tid=1)))
     assert ("the key 'never'" in text, code) == (True, cb.EXECUTION_ERROR)
@@ -328,6 +343,7 @@ def test_invalid_results_do_not_count_whatever_pickled_them(bench: Bench, protoc
     assert executor.status()["errors"] == 0
 
 
+@both_ways
 def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
     def add(library, key, *numbers):  # type: ignore[no-untyped-def]
         for number in numbers:
@@ -348,6 +364,7 @@ def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
     assert "'new' does not take a LWW lattice, because it holds another type" in text
 
 
+@both_ways
 def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
     def replace(library, key):  # type: ignore[no-untyped-def]
         library.put(key, {1})
@@ -359,6 +376,7 @@ def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
     assert bench.result(bench.call("replace", "k")) is True
 
 
+@both_ways
 def test_original_clients_get_sets_as_set_lattices(bench: Bench) -> None:
     bench.register("set", lambda library, *members: set(members))
     bench.start()
@@ -366,12 +384,12 @@ def test_original_clients_get_sets_as_set_lattices(bench: Bench) -> None:
     bench.call_dag(chain("set"), {"set": 0}, 1, 2, output_key="out")
     members = frozenset(cb.Value(body=pickle.dumps(number, 5)).SerializeToString() for number in (1, 2))
     for key in ("out", bench.call("set", 1, 2)):
-        eventually(lambda key=key: bench.kvs.get(key) == SetLattice(members))
-    ours = cb.FunctionCall(name="set", id="id", response_key="ours", reply_to=f"tcp://{bench.ip}:9001")
-    bench.push(ports.CLASSIC.call, ours.SerializeToString())
-    assert bench.result("ours") == set()
+        eventually(lambda key=key: bench.lattice(key) == SetLattice(members))
+    ours = bench.ingress.outcome(bench.ingress.run("set", result_key="ours", reply_to=bench.answer_address))
+    assert (loads(ours.value), ours.lattice_type) == (set(), 0)
 
 
+@both_ways
 def test_the_library_reads_and_writes_the_store(bench: Bench) -> None:
     def use(library):  # type: ignore[no-untyped-def]
         library.put("k", {"a": 1})
@@ -383,6 +401,7 @@ def test_the_library_reads_and_writes_the_store(bench: Bench) -> None:
     assert bench.result(bench.call("use")) == [{"a": 1}, {"k": {"a": 1}, "none": None}, None, "bytes"]
 
 
+@both_ways
 def test_functions_send_messages_to_each_other(bench: Bench) -> None:
     def send(library, to, words):  # type: ignore[no-untyped-def]
         library.send(to, words)
@@ -405,6 +424,7 @@ def test_functions_send_messages_to_each_other(bench: Bench) -> None:
 # DAGs.
 
 
+@both_ways
 def test_a_dag_runs_over_three_executors(bench: Bench) -> None:
     for name, function in (("a", incr), ("b", square), ("c", incr)):
         bench.register(name, function)
@@ -413,24 +433,18 @@ def test_a_dag_runs_over_three_executors(bench: Bench) -> None:
     assert bench.result(bench.call_dag(chain("a", "b", "c"), {"a": 0, "b": 1, "c": 2}, 2)) == 10
 
 
-def test_a_call_is_active_if_its_trigger_arrived_during_another_run(bench: Bench, tmp_path: Path) -> None:
+def test_a_function_runs_if_its_trigger_arrived_during_another_run(bench: Bench, tmp_path: Path) -> None:
     go = tmp_path / "go"
-
-    def hold(library: Any) -> None:
-        eventually(go.exists)
-
     bench.register("incr", incr)
-    bench.register("hold", hold)
+    bench.register("hold", lambda library: eventually(go.exists))
     executor = bench.start()
     bench.schedule(schedule_of(chain("incr"), "incr", "late", bench.ip, {"incr": 0}, (1,)), 0)
-    eventually(lambda: executor.open_calls() == OpenCalls([], [("late", ("incr", 0))]))
-    held = bench.call("hold")
-    eventually(lambda: held in executor.open_calls().active)
+    bench.call("hold")
+    eventually(lambda: executor.status()["doing"] and executor.status()["waiting"] == 1)
     bench.trigger(cb.DagTrigger(id="late", target_function="incr", source="BEGIN"), 0)
-    eventually(lambda: sorted(executor.open_calls().active) == ["late", held])
+    eventually(lambda: (executor.status()["waiting"], executor.status()["queued"]) == (0, 1))
     go.touch()
     assert bench.result("late") == 2
-    eventually(lambda: executor.open_calls() == OpenCalls([], []))
 
 
 def test_all_functions_run_in_one_thread(bench: Bench, tmp_path: Path) -> None:
@@ -445,22 +459,11 @@ def test_all_functions_run_in_one_thread(bench: Bench, tmp_path: Path) -> None:
     executor = bench.start()
     thread = bench.result(bench.call("short"))
     held = bench.call("hold")
-    eventually(lambda: held in executor.open_calls().active)
+    eventually(lambda: executor.status()["doing"])
     during = bench.call("short")
-    eventually(lambda: during in executor.open_calls().active)
+    eventually(lambda: executor.status()["queued"])
     go.touch()
     assert [bench.result(key) for key in (held, during, bench.call("short"))] == [thread] * 3
-
-
-def test_with_a_full_queue_every_call_counts_as_active(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench.register("incr", incr)
-    executor = bench.start()
-    bench.schedule(schedule_of(chain("incr"), "incr", "full", bench.ip, {"incr": 0}, (1,)), 0)
-    eventually(lambda: executor.open_calls() == OpenCalls([], [("full", ("incr", 0))]))
-    with monkeypatch.context() as patch:
-        patch.setattr(run_thread, "MAX_QUEUED", -1)
-        eventually(lambda: executor.open_calls() == OpenCalls(["full"], [], more=True))
-    eventually(lambda: executor.open_calls() == OpenCalls([], [("full", ("incr", 0))]))
 
 
 def test_a_continuation_is_sent_to_a_scheduler(bench: Bench) -> None:
@@ -535,6 +538,7 @@ def test_a_schedule_that_gets_no_trigger_is_answered_with_an_error(bench: Bench)
 # Causal consistency.
 
 
+@both_ways
 def test_causal_results_carry_what_they_depend_on(bench: Bench) -> None:
     bench.kvs.put("funcs/same", SingleCausal({"base": 1}, frozenset({dumps(lambda library, value: value)})))
     bench.kvs.put("k", SingleCausal({"w": 3}, frozenset({dumps("b"), dumps("a")})))
@@ -549,8 +553,24 @@ def test_causal_results_carry_what_they_depend_on(bench: Bench) -> None:
     assert lattice == MultiCausal({"me": 1}, {"k": {"w": 3}}, frozenset({dumps("a")}))
 
 
+@both_ways
 def test_a_causal_call_is_stored_as_a_causal_lattice(bench: Bench) -> None:
     bench.register("incr", incr)
     bench.start()
     lattice = bench.lattice(bench.call("incr", 1, consistency=cb.SINGLE))
     assert lattice == MultiCausal({"base": 1}, {}, frozenset({dumps(2)}))
+
+
+def test_the_locations_of_versions_are_passed_on_to_the_next_function(bench: Bench) -> None:
+    bench.register("a", lambda library: 1)
+    bench.start()
+    trigger = cb.DagTrigger(id="id", target_function="a", source="BEGIN")
+    version = trigger.dependencies.add(key="k", vector_clock={"x": 1})
+    trigger.version_locations["10.0.0.1"].keys.append(version)
+    with Mailbox({"trigger": ports.tcp(bench.ip, ports.CLASSIC.trigger + 1)}) as following:
+        bench.schedule(
+            schedule_of(chain("a", "b"), "a", "id", bench.ip, {"a": 0, "b": 1}, consistency=cb.MULTI), 0
+        )
+        bench.trigger(trigger, 0)
+        later = cb.DagTrigger.FromString(following.wait_for("trigger")[0])
+    assert [*later.dependencies] == [*later.version_locations["10.0.0.1"].keys] == [version]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ray_sched.wire import ports
-from tests.executor.bench import Bench
+from tests.executor.bench import Bench, both_ways
 from tests.waiting import eventually
 
 
@@ -16,6 +16,7 @@ class Counter:
         return self.number
 
 
+@both_ways
 def test_an_unpinned_function_leaves_no_state(bench: Bench) -> None:
     bench.register("counter", (Counter, (10,)))
     bench.start()
@@ -27,6 +28,7 @@ def test_an_unpinned_function_leaves_no_state(bench: Bench) -> None:
     assert bench.result(bench.call("counter")) == 11
 
 
+@both_ways
 def test_a_pin_takes_the_function_as_it_is_registered_now(bench: Bench) -> None:
     bench.start(config=bench.config.replace(**{"constants.reload_period_s": 600.0}))
     bench.register("f", lambda library: "old")
@@ -37,6 +39,7 @@ def test_a_pin_takes_the_function_as_it_is_registered_now(bench: Bench) -> None:
     assert bench.result(bench.call("f")) == "new"
 
 
+@both_ways
 def test_messages_that_a_call_did_not_take_are_not_the_next_ones(bench: Bench) -> None:
     bench.register("leaves_one", lambda library: eventually(lambda: library._inbox))
     bench.register("receive", lambda library: library.recv())

@@ -17,12 +17,12 @@ from ray_sched.client.functions import plain
 from ray_sched.kvs.lattices import LWW, OrderedSetLattice, SetLattice
 from ray_sched.kvs.objects import set_lattice
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization.values import dumps, loads
+from ray_sched.serialization.values import dumps
 from ray_sched.wire import anna_pb2 as anna
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.executor.bench import Bench, chain, failure, schedule_of
+from tests.executor.bench import Bench, both_ways, chain, failure
 from tests.waiting import WAIT_S
-from tests.wire.fakes import Mailbox
 
 
 def run(bench: Bench, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -78,6 +78,7 @@ def test_put_of_our_functions_takes_both_names_and_returns_true(bench: Bench) ->
     assert "put takes one key and a value" in failure(bench.result(bench.call("wrong")))[0]
 
 
+@both_ways
 def test_the_raw_value_of_a_set_is_a_set(bench: Bench) -> None:
     def raw(library: Any, unordered: Any, ordered: Any) -> Any:
         return [unordered, library.get("set", deserialize=False), ordered]
@@ -90,6 +91,7 @@ def test_the_raw_value_of_a_set_is_a_set(bench: Bench) -> None:
     assert bench.result(bench.call("ours", *references)) == [[b"a", b"b"]] * 3
 
 
+@both_ways
 def test_references_in_lists_are_replaced(bench: Bench) -> None:
     bench.register("theirs", lambda library, *lists: [*lists])
     bench.register_ours("ours", lambda library, *lists: [*lists])
@@ -111,26 +113,26 @@ def test_references_in_lists_are_replaced(bench: Bench) -> None:
         (plain(lambda: ((1, 2), 3)), [((1, 2), 3)]),
     ],
 )
-def test_the_next_function_gets_the_same_in_a_whole_chain(bench: Bench, first: Any, expected: Any) -> None:
+def test_the_next_function_gets_the_same_from_a_trigger_in_a_chain_and_as_a_step(
+    bench: Bench, first: Any, expected: Any
+) -> None:
     bench.register("first", first)
     bench.register("second", lambda library, *arguments: [*arguments])
     bench.kvs.put_bytes("k", dumps(41))
     bench.start()
     assert bench.pin("first").success and bench.pin("second").success
-    dag, places, address = chain("first", "second"), {"first": 0, "second": 0}, f"tcp://{bench.ip}:9001"
-    assert bench.result(bench.call_dag(dag, places)) == expected
-    bench.schedule(schedule_of(dag, "first", "stored", bench.ip, places, whole=True), 0)
-    assert bench.result("stored") == expected
-    with Mailbox({"replies": address}) as caller:  # these calls take the shortcut
-        for count in (1, 2, 3):
-            schedule = schedule_of(
-                dag, "first", f"sent-{count}", bench.ip, places, whole=True, reply_to=address
-            )
-            schedule.ClearField("arguments")
-            bench.schedule(schedule, 0)
-            assert loads(caller.wait_for("replies", 2 * count)[-1]) == expected  # after the id
+    assert bench.result(bench.call_dag(chain("first", "second"), {"first": 0, "second": 0})) == expected
+    ingress = bench.ingress
+    for fields in ({}, {"reply_to": bench.answer_address}):
+        assert ingress.result(ingress.chain({"first": [], "second": []}, **fields)) == expected
+    passed = ingress.outcome(ingress.run("first", step=pb.Step(dag="d", has_next=True))).value
+    (last,) = ingress.send(
+        pb.CallHeader(name="second", step=pb.Step(dag="d")), [cb.Arguments.FromString(passed)]
+    )
+    assert ingress.result(last) == expected
 
 
+@both_ways
 def test_a_closure_keeps_its_state_also_when_it_is_pinned_again(bench: Bench) -> None:
     calls: list[None] = []
     bench.register("count", lambda library: calls.append(None) or len(calls))

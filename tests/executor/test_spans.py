@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ray_sched.runtime import spans
-from tests.executor.bench import Bench, chain, failure
+from tests.executor.bench import Bench, failure
 
 
 def test_a_call_is_one_trace_from_the_client_to_each_function(
@@ -31,8 +31,8 @@ def test_a_call_is_one_trace_from_the_client_to_each_function(
     bench.start()
     call: Future[Any] = Future()
     context = spans.of_call("DAG 'd'", call)
-    answer = bench.call_dag(chain("incr", "bad"), {"incr": 0, "bad": 0}, 1, traceparent=context)
-    assert failure(bench.result(answer))[0] == "ERROR: 2"
+    answer = bench.ingress.chain({"incr": [1], "bad": []}, traceparent=context)
+    assert failure(bench.ingress.result(answer))[0] == "ERROR: 2"
     call.set_result(None)
 
     found = exporter.get_finished_spans()

@@ -20,7 +20,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import delimited
 
 MAX_SAVED_BYTES: Final = 1 << 20
-"""A larger report is sent at once, and is not saved: copying it would take longer than sending it."""
+"""A larger outcome is sent at once, and is not saved: copying it would take longer than sending it."""
 QUIET_S: Final = 1.0
 """After this time without a report, an unconfirmed one may be lost."""
 LAST_NUMBER: Final = 2**64 - 1
@@ -70,6 +70,8 @@ class Outcomes:
         self.has_news = False
         """Whether a status should be sent: before the executor waits, or starts a function that may be
         long."""
+        self.has_ended = False
+        """Whether the executor has stopped taking runs."""
         self._save = save
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
@@ -114,16 +116,15 @@ class Outcomes:
             yield from (
                 (STARTED, session, number) for number, each in scheduler.open.items() if each.is_started
             )
-            unsent = pb.Report(runs=scheduler.runs, values=scheduler.values).SerializeToString()
-            numbers = [*scheduler.runs, *(outcome.run for outcome in scheduler.next.outcomes)]
-            for report, runs in [
-                *scheduler.reports.unconfirmed,
-                (unsent + scheduler.next.SerializeToString(), numbers),
-            ]:
+            for report, runs in scheduler.reports.unconfirmed:
                 if len(report) <= MAX_SAVED_BYTES:
                     yield REPORTED, session, 0, report
+                elif len(runs) > 1:
+                    yield from _small_parts(session, pb.Report.FromString(report))
                 else:
                     yield from ((STARTED, session, number) for number in runs)
+            yield from _small_parts(session, scheduler.next)
+            yield from map(_result, repeat(session), scheduler.runs, scheduler.values)
 
     @property
     def has_unconfirmed(self) -> bool:
@@ -148,7 +149,7 @@ class Outcomes:
             self.has_news |= scheduler.has_to_repeat
             for number, request in scheduler.open.items():
                 request.is_cancelled |= number < run.oldest
-        if first <= scheduler.received:
+        if first <= scheduler.received or self.has_ended:
             return []
         if len(ids) != len(run.arguments) or first + len(ids) > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
@@ -218,13 +219,13 @@ class Outcomes:
 
     def end_all(self, died: pb.Outcome) -> None:
         """The executor stops: what has started gets this outcome, and nothing else will start."""
+        self.has_ended = True
         for scheduler in self.schedulers:
             for request in [each for each in scheduler.open.values() if each.is_started]:
                 self.end(request, died)
             scheduler.open.clear()
             if scheduler.received:
                 self._miss(scheduler, 0, LAST_NUMBER)
-                scheduler.received = LAST_NUMBER - 1
 
     def _add(self, scheduler: Scheduler, part: pb.Report) -> None:
         scheduler.next.MergeFrom(part)
@@ -265,12 +266,29 @@ class Outcomes:
             each.has_news = each.has_to_repeat = False
             fields = internal.ThreadStatus(
                 session=each.session,
-                last_run=each.received if each.received < LAST_NUMBER - 1 else 0,
+                last_run=each.received,
                 last_run_age_us=min(int(max(0.0, now - each.received_at) * 1e6), 2**31),
                 oldest_report=sent.oldest,
             ).SerializeToString()
             for body in reports:
                 yield each.address, fields + delimited(_REPORTS, body) if body else fields
+
+
+def _small_parts(session: int, report: pb.Report) -> Iterator[Record]:
+    """Yield records for a report. A run whose outcome is too large only counts as started."""
+    for each in report.progress:
+        if each.ByteSize() <= MAX_SAVED_BYTES:
+            yield REPORTED, session, 0, pb.Report(progress=[each]).SerializeToString()
+    yield from map(_result, repeat(session), report.runs, report.values)
+    for outcome in report.outcomes:
+        if outcome.ByteSize() <= MAX_SAVED_BYTES:
+            yield REPORTED, session, 0, pb.Report(outcomes=[outcome]).SerializeToString()
+        else:
+            yield STARTED, session, outcome.run
+
+
+def _result(session: int, number: int, value: bytes) -> Record:
+    return (RESULT, session, number, value) if len(value) <= MAX_SAVED_BYTES else (STARTED, session, number)
 
 
 _REPORTS: Final = internal.ThreadStatus.REPORTS_FIELD_NUMBER

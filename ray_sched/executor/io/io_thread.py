@@ -13,8 +13,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
 
-import zmq
-
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.executor.code.loaded_functions import PREFIX
@@ -54,16 +52,12 @@ class IoThread:
 
     def run(self) -> None:
         """Work until the executor is stopped, then close the ports."""
-        receiver = self._parts.receiver
         try:
             self._work()
-            receiver.stand_in(0.0, calls=True, control=True)  # the last messages get an answer, too
-        except zmq.ContextTerminated:
-            pass  # the run thread has ended already
         except Exception:
             logger.exception("The I/O thread of executor %s ends", self._parts.place)
         finally:
-            receiver.close()
+            self._parts.receiver.finish()
 
     def _work(self) -> None:
         parts, run_thread = self._parts, self._run_thread

@@ -1,4 +1,4 @@
-"""Sends messages to other executors, clients and schedulers."""
+"""Sends user messages, and the triggers, continuations and results of the original protocol."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ class Outbox:
         self._sockets = Channels(
             context, connections, host_names=False, keys=keys, evicted_linger_ms=EVICTED_LINGER_MS
         )
-        self._lock = threading.RLock()  # a destructor may print while this thread sends
+        self._lock = threading.RLock()  # a destructor may send a user message while this thread sends
 
-    def send(self, address: str, *parts: bytes) -> None:
+    def send(self, address: str, message: bytes) -> None:
         """Send a message without waiting.
 
         Raises NoResourcesError if the receiver's queue is full, BadMessageError if the address is invalid.
         """
         with self._lock:
-            sent = self._sockets.send(address, *parts)
+            sent = self._sockets.send(address, message)
         if not sent:
             raise NoResourcesError(f"{address} is not taking more messages")
 

@@ -287,6 +287,16 @@ class Receiver:
             self.bad_messages += 1
             self._warnings.add("A message was dropped", error)
 
+    def finish(self) -> None:
+        """Receive the last messages, so that they get an answer, and close the ports. May be called again."""
+        try:
+            self.stand_in(0.0, calls=True, control=True)
+        except zmq.ContextTerminated:
+            pass
+        except Exception:
+            logger.exception("The last messages of an executor were not received")
+        self.close()
+
     def close(self) -> None:
         """Close the ports, also if the context is ending. May be called again."""
         self.wake()

@@ -108,7 +108,7 @@ class Reports:
     def begin(self, died: pb.Outcome, *, has_ended: bool) -> int:
         """Go on with the sessions of the previous process, and return how many runs have `died` with it.
 
-        If it `has_ended` without a word, report that, since its functions are no longer pinned.
+        If it `has_ended` without a last status, report that, since its functions are no longer pinned.
         """
         with self._lock:
             count = self.outcomes.recover(self._journal.records(), died)
@@ -142,13 +142,15 @@ class Reports:
 
     def end(self, request: RunRequest, outcome: pb.Outcome | bytes) -> None:
         """Report an outcome, or a result with nothing to store, with the next status."""
+        size = len(outcome) if isinstance(outcome, bytes) else outcome.ByteSize()
         with self._lock:
+            if self._unsent_bytes and self._unsent_bytes + size > MAX_SAVED_BYTES:
+                self._send_status(0.0)  # the results of a batch may not fit into one message
+            self._unsent_bytes += size
             if isinstance(outcome, bytes):
                 self.outcomes.succeed(request, outcome)
-                self._unsent_bytes += len(outcome)
             else:
                 self.outcomes.end(request, outcome)
-                self._unsent_bytes += outcome.ByteSize()
             if self._unsent_bytes >= MAX_SAVED_BYTES // 2:
                 self._load.due_at, self._load.is_due = 0.0, True
 
@@ -159,7 +161,7 @@ class Reports:
             self._send_status(0.0)
 
     def tick(self, now: float) -> None:
-        """Send the outcomes that wait for a long function, and look after lost reports."""
+        """Send the outcomes that wait for a long function, and reveal lost reports."""
         with self._lock:
             self.outcomes.tick(now)
             if self.outcomes.has_news:
@@ -187,6 +189,8 @@ class Reports:
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
+            if not self._journal.is_complete and not self._closed:  # the disk may have room again
+                self._save(None)
             self._send_status(self.last_utilization)
             if self.has_mgmt:
                 running = self.running and not self._is_stopped
@@ -230,7 +234,7 @@ class Reports:
         with self._lock:
             if not self._closed:
                 self._closed = True
-                self._journal.close(keep=self.outcomes.has_unconfirmed)
+                self._journal.close(keep=self.outcomes.has_unconfirmed or not self.outcomes.has_ended)
                 self._sockets.close(linger_ms)
                 self._mgmt.close(linger_ms)
                 self._context.term()

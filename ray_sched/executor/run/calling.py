@@ -14,10 +14,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.ports import MAX_VALUE_BYTES
 
 T = TypeVar("T")
 UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))
 """What generators and async functions return."""
+MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
+"""The Ingress and clients close the connection if a message is larger."""
 MAX_SHOWN: Final = 40
 """Characters of a text that the page shows."""
 _NUMBERS: Final = (float, bool, type(None))
@@ -148,6 +151,15 @@ def pickled(convert: Callable[[Any], T], result: Any) -> T:
         return convert(result)
     except Exception as error:
         raise BadMessageError(f"the result cannot be pickled: {type(error).__name__}: {error}") from error
+
+
+def within_limit(value: bytes, more: int = 0) -> bytes:
+    """Return a serialized result or item. Raises BadMessageError if it is too large with `more` bytes."""
+    if len(value) + more > MAX_RESULT_BYTES:
+        raise BadMessageError(
+            f"a result of {len(value) + more} bytes: the limit is {MAX_RESULT_BYTES}; return it in parts"
+        )
+    return value
 
 
 def in_short(arguments: Sequence[Any], keywords: Sequence[str]) -> str:

@@ -17,7 +17,7 @@ from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
 from ray_sched.core.executing.run_log import RunLog
-from ray_sched.errors import BadMessageError, ExecutionError, TimeLimitError
+from ray_sched.errors import ExecutionError, TimeLimitError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
@@ -33,6 +33,7 @@ from ray_sched.executor.run.calling import (
     arguments_for_next,
     pickled,
     unwrapped,
+    within_limit,
 )
 from ray_sched.kvs.lattices import Lattice, MultiCausal
 from ray_sched.kvs.objects import set_lattice
@@ -50,12 +51,9 @@ from ray_sched.serialization.values import (
 )
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.ports import MAX_VALUE_BYTES
 
 logger = logging.getLogger(__name__)
 
-MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
-"""The Ingress and clients close the connection if a message is larger."""
 MAX_KEPT_BYTES: Final = 2**24
 """Larger results of long calls are not kept."""
 UNTAKEN_S: Final = 600.0
@@ -139,12 +137,12 @@ class Endings:
                 if any(is_same(unwrapped(result), raw) for raw in header.invalid_results):
                     return pb.Outcome(kind=pb.Outcome.INVALID)
         if header.has_next:
-            return _checked(self._for_next(request, result))
+            return within_limit(self._for_next(request, result))
         result, size = unwrapped(result), 0
         if (value := dumps_small(result, header.as_json)) is None:
             with self._unlocked:
                 value, size = self._serialized(request, result)
-            _checked(value)
+            within_limit(value)
         if header.is_for_caller:
             if not is_long or request.items is not None or max(size, len(value)) > MAX_KEPT_BYTES:
                 return value
@@ -154,7 +152,7 @@ class Endings:
         if (lattice := self._lattice(request, result, value)) is None:
             return value
         stored = lattice.serialize()
-        _checked(value, len(stored))
+        within_limit(value, len(stored))
         return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
 
     def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, int]:
@@ -257,14 +255,6 @@ def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
     allowed = request.header.options.retry_on
     classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
     return pb.Outcome.MAY_RETRY if not allowed or not classes.isdisjoint(allowed) else pb.Outcome.FAILED
-
-
-def _checked(value: bytes, more: int = 0) -> bytes:
-    if len(value) + more > MAX_RESULT_BYTES:
-        raise BadMessageError(
-            f"a result of {len(value) + more} bytes: the limit is {MAX_RESULT_BYTES}; return it in parts"
-        )
-    return value
 
 
 def _move_to(origin: str, value: cb.Value) -> bool:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.run.calling import StoppedError, pickled
+from ray_sched.executor.run.calling import StoppedError, pickled, within_limit
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import to_json_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -88,7 +88,9 @@ class Generators:
             value = pickled(lambda each: to_value(each, by_name=is_private(request.function)), item)
         if request.is_unread:
             raise StoppedError(UNREAD, cb.RemoteError.CANCELLED)
-        progress = cb.Progress(source=self._place, number=request.items, item=value.SerializeToString())
+        progress = cb.Progress(
+            source=self._place, number=request.items, item=within_limit(value.SerializeToString())
+        )
         self._reports.progress(request, progress)
         request.items = progress.number + 1
         stream.sizes.append(len(progress.item))

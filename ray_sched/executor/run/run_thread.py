@@ -72,8 +72,6 @@ class RunThread:
         self.last_work = time.monotonic()
         self.busy_since: float | None = time.monotonic()
         """Since when no thread has received messages; None if one does."""
-        self.accepts_calls = True
-        """False if calls stay in their sockets because too many are queued."""
         self.is_abandoned = False
         """Whether the executor was stopped while a function runs."""
         self.loading: internal.PinFunction | None = None
@@ -106,6 +104,7 @@ class RunThread:
                 self._work_while(lambda: True)
         finally:
             if not self.is_abandoned:
+                self._receiver.finish()  # the I/O thread must not take a call after the last answers
                 parts.reports.end_all(DIED)
                 parts.original_answers.executor_died(DIED)
                 parts.original_answers.finish_writes(parts.config.kvs.timeout_s)
@@ -153,8 +152,7 @@ class RunThread:
     def wanted(self) -> dict[str, bool]:
         """Return which messages may be received."""
         queued = len(self._events)
-        self.accepts_calls = queued + self._queue.queued <= MAX_QUEUED
-        return {"calls": self.accepts_calls, "control": queued <= 2 * MAX_QUEUED}
+        return {"calls": queued + self._queue.queued <= MAX_QUEUED, "control": queued <= 2 * MAX_QUEUED}
 
     def _receive(self, until: float) -> None:
         """Wait for messages, until this time at the latest."""

@@ -16,9 +16,10 @@ from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
 from ray_sched.executor.code.fresh_functions import MAX_BYTES, fresh
 from ray_sched.executor.code.loaded_functions import Functions
-from ray_sched.executor.run.calling import call_several
 from ray_sched.serialization import own_modules
+from ray_sched.wire import calls_pb2 as pb
 from tests.executor.bench import Bench
+from tests.executor.played_ingress import arguments_of
 
 
 @pytest.fixture(autouse=True)
@@ -211,7 +212,9 @@ def test_items_of_one_message_do_not_see_each_other_either(bench: Bench) -> None
     bench.register_ours("add", plain(Counter().add))
     bench.register_ours("with a library", lambda library, seen=[]: add_to(seen))
     assert [functions.get("add")(None, 2) for _ in range(3)] == [2, 2, 2]
-    assert call_several(functions.get("add"), None, [(1,), (2,), (3,)], 9.0)[0] == [1, 2, 3]
+    bench.start()
+    runs = bench.ingress.send(pb.CallHeader(name="add"), [*map(arguments_of, (1, 2, 3))])
+    assert [*map(bench.ingress.result, runs)] == [1, 2, 3]
     assert [functions.get("with a library")(None) for _ in range(3)] == [1, 1, 1]
 
 

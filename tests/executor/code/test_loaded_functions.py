@@ -13,9 +13,9 @@ import pytest
 
 from ray_sched.code import sources, variables
 from ray_sched.code.function_code import RUN
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import CallRequest, Run
+from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.requests import RunRequest, run_header
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
@@ -148,9 +148,9 @@ def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, progra
         has_run.set()
 
     running = RunningFunctions(lock, ExecutorLoad(), lambda: None, lambda: None, work_while, programs)
-    request = CallRequest(cb.FunctionCall(), 0, Destination.of_call(cb.FunctionCall()))
+    request = RunRequest("id", run_header(b"", ("one",)), b"")
     with lock:
-        function, scaled = running.begin(Run("one", (request,), False)), functions.get("one")
+        function, scaled = running.begin(Run((request,), False)), functions.get("one")
     with running.waiting(function):
         assert has_run.wait(WAIT_S)
     assert [*results, scaled()] == [10, 1]

@@ -1,4 +1,4 @@
-"""Results that cannot be stored or sent at once."""
+"""Results of the original protocol that cannot be stored or sent at once."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zmq
 
+from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.executor.io import answers as answers_module
-from ray_sched.executor.io.answers import Answers
+from ray_sched.core.executing.requests import OriginalRequest
+from ray_sched.executor.io import original_answers
+from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.run.call_history import History
-from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps, loads
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import sockets
 from tests.waiting import WAIT_S, eventually
 
@@ -34,13 +37,16 @@ class Sender:
         self.journal = PendingRecords(folder / "journal", Destination)
         self.answered = 0
         self.outbox = Outbox(zmq.Context.instance(), 8)
-        self.answers = Answers(kvs, self.outbox, self.journal, 1.0, History(10))
+        self.answers = OriginalAnswers(
+            Config(), kvs, self.outbox, Mock(), self.journal, History(10), f"{IP}:0", Mock()
+        )
 
     def answer(self, key: str, result: object, address: str = "") -> Destination:
         to = Destination(key, address, key, False, "base", False)
         self.answered += 1
         self.journal.add(self.answered, to)
-        self.answers.result(to, dumps(result), Dependencies(), self.answered)
+        request = OriginalRequest(pb.CallHeader(name="f"), b"", self.answered, to)
+        self.answers.end(request, pb.Outcome(value=dumps(result)))
         return to
 
 
@@ -99,20 +105,11 @@ def test_an_error_is_stored_if_a_result_cannot_be_sent(
         assert sender.answers.lost == 1
 
 
-def test_a_result_that_is_too_large_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answers_module, "MAX_RESULT_BYTES", 1000)
-    with running_store() as reader, new_sender(tmp_path, timeout_s=WAIT_S) as sender:
-        sender.answer("key", "x" * 1000)
-        sender.answers.finish_writes(WAIT_S)
-        text, _ = loads(reader.get_bytes("key") or b"")
-        assert text.startswith("ERROR: a result of ") and "the limit is 1000; return it in parts" in text
-
-
 def test_if_too_many_writes_fail_the_oldest_are_left_to_the_next_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (("MAX_WRITES", 2), ("MAX_RETRIES", 5), ("PAUSE_S", 0.001)):
-        monkeypatch.setattr(answers_module, name, value)
+        monkeypatch.setattr(original_answers, name, value)
     with new_sender(tmp_path, timeout_s=0.01) as sender:
         for number in range(20):
             sender.answer(f"{number}", number)

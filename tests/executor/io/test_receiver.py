@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import threading
 import time
 from collections import deque
@@ -14,15 +13,16 @@ import zmq
 
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.executing.events import (
-    CallArrived,
     DepartArrived,
     Event,
     PinArrived,
     UnpinArrived,
 )
+from ray_sched.core.executing.requests import OriginalRequest
 from ray_sched.executor.io.receiver import BATCH, Receiver
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.message_types import RUN
 from ray_sched.wire.ports import WIDE, tcp
 from tests.executor.bench import is_readable
 from tests.waiting import WAIT_S
@@ -38,6 +38,7 @@ class Fixture:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.events: list[Event] = []
         self.noted: list[Destination] = []
+        self.typed: list[tuple[bytes, ...]] = []
         self.inbox: deque[bytes] = deque()
         self.faulty_key = ""
         self.on_arrival: Callable[[], object] = lambda: None
@@ -47,6 +48,7 @@ class Fixture:
             TID,
             WIDE,
             self.note,
+            lambda *parts: self.typed.append(parts),
             self.inbox,
             self.emit,
             max_message_bytes=100_000,
@@ -58,12 +60,11 @@ class Fixture:
         self.events.append(event)
         self.on_arrival()
 
-    def note(self, destinations: list[Destination], can_be_sent_again: bool) -> list[int]:
-        [destination] = destinations
+    def note(self, destination: Destination) -> int:
         if self.faulty_key and destination.key == self.faulty_key:
             raise RuntimeError("a bug")
         self.noted.append(destination)
-        return [len(self.noted)]
+        return len(self.noted)
 
     def until(self, count: int, *, calls: bool = True) -> list[Event]:
         self.receive_until(lambda: len(self.events) >= count, calls=calls)
@@ -99,7 +100,9 @@ def test_unwanted_messages_stay_in_their_sockets(fixture: Fixture, pusher: Pushe
     control = fixture.until(2, calls=False)
     assert sorted(map(type, control), key=str) == sorted((UnpinArrived, DepartArrived), key=str)
     fixture.receiver.receive(0.05, calls=False, control=False)
-    assert fixture.until(3)[2] == CallArrived(call, 1, Destination.of_call(call))
+    request = fixture.until(3)[2]
+    assert isinstance(request, OriginalRequest)
+    assert (request.function, request.entry, request.answer_to) == ("f", 1, Destination.of_call(call))
     assert [destination.key for destination in fixture.noted] == ["key"]
 
 
@@ -121,7 +124,7 @@ def test_an_exception_loses_one_message_only(fixture: Fixture, pusher: Pusher) -
         pusher.push(tcp(IP, WIDE.call + TID), call.SerializeToString())
     with pytest.raises(RuntimeError, match="a bug"):
         fixture.until(4)
-    assert [event.entry for event in fixture.events if isinstance(event, CallArrived)] == [1]
+    assert [event.entry for event in fixture.events if isinstance(event, OriginalRequest)] == [1]
     fixture.until(3)
     assert [destination.key for destination in fixture.noted] == ["0", "2", "3"]
 
@@ -238,32 +241,13 @@ def test_a_message_that_is_too_large_closes_only_its_connection(fixture: Fixture
         assert fixture.until(1) == [UnpinArrived("g")]
 
 
-def test_reconnections_to_ports_for_calls_are_counted(fixture: Fixture) -> None:
-    message = cb.FunctionCall(name="f", response_key="key").SerializeToString()
-
-    def call(source: str, port: int = WIDE.call) -> None:
-        with fixture.context.socket(zmq.PUSH) as way:
-            way.connect(f"tcp://{source}:0;{IP}:{port + TID}")
-            way.send(message)
-            arrived = len(fixture.events)
-            assert len(fixture.until(arrived + 1)) == arrived + 1
-
-    for source in ("127.0.3.90", "127.0.3.91"):
-        call(source)
-    assert fixture.receiver.reconnections == 0
-    for _ in range(2):  # without a handshake
-        with socket.create_connection((IP, WIDE.call + TID), source_address=("127.0.3.91", 0)):
-            pass
-    call("127.0.3.91")
-    fixture.receive_until(lambda: fixture.receiver.reconnections > 0)  # this may come after the call
-    assert fixture.receiver.reconnections == 1
-    fixture.events.clear()
-    with fixture.context.socket(zmq.PUSH) as way:
-        for _ in range(2):  # executors that send triggers may reconnect
-            way.connect(f"tcp://127.0.3.92:0;{IP}:{WIDE.trigger + TID}")
-            way.send(cb.DagTrigger(id="id", target_function="f").SerializeToString())
-            fixture.until(1)
-    assert fixture.receiver.reconnections == 1
+def test_only_the_port_for_calls_takes_typed_messages(fixture: Fixture) -> None:
+    for port in (WIDE.schedule, WIDE.call):
+        with fixture.context.socket(zmq.PUSH) as sender:
+            sender.connect(tcp(IP, port + TID))
+            sender.send_multipart([b"%d" % port, RUN])
+    fixture.receive_until(lambda: bool(fixture.typed and fixture.receiver.bad_messages))
+    assert (fixture.typed, fixture.receiver.bad_messages) == ([(b"%d" % WIDE.call, RUN)], 1)
 
 
 def test_close_works_while_the_context_ends() -> None:

@@ -1,31 +1,40 @@
-"""Stopping functions. `test_deaths.py` and `tests/system` have the cases with real executors."""
+"""Stopping functions. `test_running.py` and `tests/system` have the cases with real executors."""
 
-import math
+import threading
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.programs import CancelledCalls
-from ray_sched.core.executing.events import CallRequest
+import pytest
+
+from ray_sched.core.executing.requests import RunRequest, run_header
 from ray_sched.executor.run.running import RunningFunction
 from ray_sched.executor.run.time_limits import TimeLimits
-from ray_sched.wire import cloudburst_pb2 as cb
 
 
-def request(id):
-    call = cb.FunctionCall(name="f", id=id)
-    return CallRequest(call, 1, Destination.of_call(call))
-
-
-def test_the_short_call_after_a_cancelled_one_is_not_stopped_in_its_place(tmp_path):
-    function, exits = RunningFunction("f", (request("a-1"),), 0, 1.0, math.inf), []
+@pytest.fixture
+def parts(tmp_path):
     parts = MagicMock(runs_path=tmp_path / "runs")
-    parts.arrivals.cancelled, parts.async_calls.all = CancelledCalls(), []
-    parts.arrivals.cancelled.add("a-1", 1.0)
-    parts.runner.runs.after.return_value = []
+    parts.async_calls.all, parts.endings.runs.after.return_value = [], []
+    return parts
+
+
+def overdue():
+    return RunningFunction("f", (RunRequest("id", run_header(b"", ("f",)), b""),), 0, 1.0, 2.0)
+
+
+def test_the_call_after_an_overdue_one_is_not_stopped_in_its_place(parts):
+    running, exited = SimpleNamespace(all=[overdue()]), threading.Event()
     # The next call begins while the I/O thread waits for the lock.
-    parts.lock.__enter__.side_effect = lambda: setattr(function, "requests", (request("a-2"),))
-    run_thread = MagicMock(running=SimpleNamespace(all=[function]))
-    TimeLimits(parts, run_thread, lambda: exits.append(1)).check(1.0)
-    assert function.requests[0].id == "a-2"
-    assert not exits and not parts.answers.error.called
+    parts.lock.__enter__.side_effect = lambda: setattr(running, "all", [overdue()])
+    TimeLimits(parts, MagicMock(running=running), exited.set).check(2.0)
+    assert parts.lock.__enter__.called
+    assert not exited.is_set() and not parts.endings.end.called
+
+
+def test_no_call_can_start_between_the_error_and_the_end_of_the_process(parts):
+    events = []
+    parts.lock.__exit__.side_effect = lambda *error: events.append("unlocked")
+    parts.endings.end.side_effect = lambda *ending: events.append("error")
+    run_thread = MagicMock(running=SimpleNamespace(all=[overdue()]))
+    TimeLimits(parts, run_thread, lambda: events.append("exit")).check(2.0)
+    assert events == ["error", "exit", "unlocked"]

@@ -1,19 +1,15 @@
 from __future__ import annotations
 
 from ray_sched.executor.state.dependencies import Dependencies
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2 as shared
 
 
-def trigger(source: str, **clocks: dict[str, int]) -> cb.DagTrigger:
-    message = cb.DagTrigger(source=source)
-    for key, clock in clocks.items():
-        message.dependencies.add(key=key, vector_clock=clock)
-    return message
+def versions(**clocks: dict[str, int]) -> list[shared.KeyVersion]:
+    return [shared.KeyVersion(key=key, vector_clock=clock) for key, clock in clocks.items()]
 
 
-def test_versions_from_triggers_and_reads_are_merged() -> None:
-    dependencies = Dependencies([trigger("a", k={"x": 1}), trigger("b", k={"x": 2, "y": 1}, m={"z": 1})])
+def test_versions_from_earlier_functions_and_reads_are_merged() -> None:
+    dependencies = Dependencies(versions(k={"x": 1}) + versions(k={"x": 2, "y": 1}, m={"z": 1}))
     dependencies.read("k", {"y": 3})
     dependencies.read("not causal", {})
     clock, others = dependencies.of_write("out", "me")
@@ -28,11 +24,7 @@ def test_a_write_is_later_than_the_version_that_was_read() -> None:
     assert dependencies.of_write("out", "me") == ({"me": 3, "you": 5}, {"k": {"x": 1}})
 
 
-def test_dependencies_are_passed_on_with_the_locations_of_versions() -> None:
-    earlier = trigger("a", k={"x": 1})
-    version = shared.KeyVersion(key="k", vector_clock={"x": 1})
-    earlier.version_locations["10.0.0.1"].keys.append(version)
-    later = cb.DagTrigger(source="b")
-    Dependencies([earlier]).add_to(later)
-    assert list(later.dependencies) == [version]
-    assert list(later.version_locations["10.0.0.1"].keys) == [version]
+def test_dependencies_are_passed_on() -> None:
+    dependencies = Dependencies(versions(k={"x": 1}))
+    dependencies.read("m", {"y": 2})
+    assert dependencies.versions() == versions(k={"x": 1}, m={"y": 2})
