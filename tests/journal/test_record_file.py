@@ -12,9 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.lost_calls import SentCall
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.calls.waiting_calls import WaitingCall
 from ray_sched.journal import record_file
 from ray_sched.journal.record_file import PendingRecords
 
@@ -34,16 +32,15 @@ def after_a_kill(path: Path) -> dict[int, Destination]:
     return PendingRecords(copy, Destination).all()
 
 
-def test_records_that_are_added_together_end_one_by_one(path: Path) -> None:
+def test_the_file_grows_and_keeps_the_open_records(path: Path) -> None:
     file, expected = PendingRecords(path, Destination), {}
     for first in range(0, 3000, 100):  # more than the file has room for
         added = {number: to(f"{number:0500d}") for number in range(first, first + 100)}
-        file.add_all([(number, *record) for number, record in added.items()], will_begin=True)
+        for number, record in added.items():
+            file.add(number, record)
         file.remove(*range(first, first + 100, 2), 10**6)
         expected |= {number: record for number, record in added.items() if number % 2}
-    file.begin(2901)
     assert after_a_kill(path) == expected
-    assert file.not_begun() == expected.keys() - {2901}
 
 
 def test_only_open_calls_are_left_to_the_next_process(path: Path) -> None:
@@ -77,17 +74,6 @@ def test_the_file_always_has_the_open_calls_and_stays_small(
             file.remove(oldest)
         assert file.all() == after_a_kill(path) == calls
     assert path.stat().st_size <= max(small_bytes, 100 * 2 * len(steps))
-
-
-def test_the_next_process_learns_which_work_has_not_begun(path: Path) -> None:
-    file = PendingRecords(path, Destination)
-    for number, will_begin in ((1, True), (2, True), (3, False)):
-        file.add(number, to("a"), will_begin=will_begin)
-    for number in (2, 3, 7):
-        file.begin(number)
-    again = PendingRecords(path, Destination)
-    assert again.all() == dict.fromkeys((1, 2, 3), to("a"))
-    assert again.not_begun() == {1}
 
 
 def test_an_incomplete_record_affects_no_other(path: Path) -> None:
@@ -124,12 +110,7 @@ def test_records_of_versions_with_fewer_or_more_fields_are_read(path: Path) -> N
     ("kind", "fields"),
     [
         (Destination, "call_id address key causal writer speculative reply_to"),
-        (SentCall, "at executors to continued"),
         (Program, "id address closed_at"),
-        (
-            WaitingCall,
-            "number is_dag name id body at unix_s to continued client depth priority",
-        ),
     ],
 )
 def test_what_is_stored_keeps_its_first_fields(kind: Any, fields: str) -> None:
@@ -137,18 +118,6 @@ def test_what_is_stored_keeps_its_first_fields(kind: Any, fields: str) -> None:
     stored = fields.split()
     assert [*kind._fields[: len(stored)]] == stored
     assert {*kind._fields[len(stored) :]} <= {*kind._field_defaults}
-
-
-def test_the_progress_is_the_oldest_and_the_latest_record(path: Path) -> None:
-    file = PendingRecords(path, Destination)
-    assert file.progress() == (1, 0)
-    for number in (1, 2, 3):
-        file.add(number, to("a"))
-    file.remove(1)
-    assert file.progress() == PendingRecords(path, Destination).progress() == (2, 3)
-    file.remove(3)
-    file.remove(2)
-    assert file.progress() == (4, 3)
 
 
 def test_closing_deletes_a_file_without_open_calls(path: Path) -> None:

@@ -51,7 +51,14 @@ def test_neither_the_order_of_writes_nor_a_restart_changes_the_value(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     number = data.draw(st.sampled_from(sorted(STRATEGIES)))
-    lattices = data.draw(st.lists(STRATEGIES[number], min_size=1, max_size=6))
+    # Of two writes with the same timestamp, the later one wins.
+    writes = st.lists(
+        STRATEGIES[number],
+        min_size=1,
+        max_size=6,
+        unique_by=lambda each: getattr(each, "timestamp", object()),
+    )
+    lattices = data.draw(writes)
     expected = Store()
     for lattice in lattices:
         expected.put("k", lattice)

@@ -27,7 +27,7 @@ MAY_UNPICKLE = {
     "cluster/launch/supervisor.py": "reads its configuration from the process that started it",
     "cluster/local_mode.py": "copies arguments within one process, only in Ray's local mode",
     "journal/record_file.py": "reads its own file (mode 0600) with marshal: only plain tuples",
-    "ingress/call_log.py": "writes such a file",
+    "journal/journal_file.py": "writes such a file",
 }
 PICKLERS = r"_?c?pickle|cloudpickle|dill|marshal|shelve|joblib|jsonpickle"
 READERS = r"loads\w*|unpickling|from_value|object_in|Unpickler|find_class|eval|exec"
