@@ -1,23 +1,27 @@
-"""A scheduler and an executor that know nothing but the bytes of the wire protocol."""
+"""An original scheduler and an Ingress that know nothing but the bytes of the wire protocol."""
 
 from __future__ import annotations
 
 import os
 import queue
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from typing import NamedTuple
 
 import pytest
 import zmq
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
+from ray_sched.core.calls.call import SENT
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports
-from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire import message_types, ports
+from ray_sched.wire.codec import WANTS_REASON, Reply
 from tests.waiting import WAIT_S
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
@@ -86,25 +90,99 @@ class FakeScheduler:
                     socket.send_multipart([*frames[:body], *reply])
 
 
-class FakeExecutor:
-    """Gets the calls that the client of a scheduler like ours makes, and sends their results."""
+class SubmittedCall(NamedTuple):
+    id: str
+    header: pb.CallHeader
+    arguments: bytes
+    replaces: bool
+
+    @property
+    def function_args(self) -> Mapping[str, cb.Arguments]:
+        return cb.DagCall.FromString(self.arguments).function_args
+
+
+class FakeIngress:
+    """Takes the typed messages of a client, and sends it answers. Tests may change the public attributes."""
 
     def __init__(self, scheduler: FakeScheduler, client: Client) -> None:
         self.client = client
-        self._scheduler = scheduler
-        scheduler.reply(ports.FUNCTION_CALL, OK, b"")
-        scheduler.reply(ports.DAG_CALL, OK, b"")
+        self.refusal: Reply | None = None
+        """For all calls that come."""
+        self.is_silent = False
+        """Whether calls get lost."""
+        self.states: dict[str, str] = {}
+        """The table. Accepted calls stay in it."""
+        self.stream = 1
+        self.number = 0
+        """That of the latest `Answers`."""
+        self.confirmations: list[pb.Confirmation] = []
+        self.lookups: list[pb.Lookup] = []
+        self.registered: list[str] = []
+        """The functions that were registered before the call that `next_call` has returned last."""
+        self._calls: queue.Queue[tuple[list[str], SubmittedCall]] = queue.Queue()
+        self._functions: list[str] = []
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._answers = self._context.socket(zmq.PUSH)
+        self._answers.connect(client._connection.reply_to)
+        scheduler.answers[ports.FUNCTION_CALL] = self._on_request
+        scheduler.answers[ports.FUNCTION_CREATE] = self._on_function
 
-    def next_call(self) -> cb.DagCall:
-        port, parts = self._scheduler.requests.get(timeout=WAIT_S)
-        assert port == ports.DAG_CALL
-        return cb.DagCall.FromString(parts[0])
+    def next_call(self) -> SubmittedCall:
+        self.registered, call = self._calls.get(timeout=WAIT_S)
+        return call
 
-    def send_result(self, call: cb.DagCall | cb.FunctionCall, value: bytes) -> None:
-        with zmq.Context() as context, context.socket(zmq.PUSH) as socket:
-            socket.linger = int(WAIT_S * 1000)
-            socket.connect(call.reply_to)
-            socket.send_multipart([call.id.encode(), value])
+    @property
+    def has_calls(self) -> bool:
+        return not self._calls.empty()
+
+    def answers(self, call: SubmittedCall, value: bytes) -> pb.Answers:
+        """Return the next message of the stream."""
+        self.number += 1
+        caller = call.header.caller
+        return pb.Answers(
+            caller=caller, stream=self.stream, number=self.number, ids=[call.id], values=[value]
+        )
+
+    def send(self, answers: pb.Answers) -> None:
+        self._answers.send_multipart([message_types.ANSWERS, answers.SerializeToString()])
+
+    def send_result(self, call: SubmittedCall, value: bytes) -> None:
+        self.send(self.answers(call, value))
+
+    def restart(self) -> None:
+        self.stream, self.number = self.stream + 1, 0
+
+    def close(self) -> None:
+        self._context.destroy(0)
+
+    def _on_function(self, parts: list[bytes]) -> list[bytes]:
+        self._functions.append(cb.Function.FromString(parts[0]).name)
+        return [OK]
+
+    def _on_request(self, parts: list[bytes]) -> list[bytes] | None:
+        body, message_type = parts
+        if message_type == message_types.SUBMIT:
+            return self._on_submit(pb.Submit.FromString(body))
+        if message_type == message_types.CONFIRMATION:
+            self.confirmations.append(pb.Confirmation.FromString(body))
+            return [pb.Confirmation(stream=self.stream).SerializeToString(), b""]
+        if message_type == message_types.LOOKUP:
+            lookup = pb.Lookup.FromString(body)
+            states = {name: self.states[name] for name in lookup.names if name in self.states}
+            self.lookups.append(lookup)
+            return [pb.CallStates(states=states).SerializeToString(), b""]
+        return [OK, b""]
+
+    def _on_submit(self, submit: pb.Submit) -> list[bytes] | None:
+        refusal, is_silent = self.refusal, self.is_silent
+        for batch in submit.batches:
+            for id, arguments in zip(batch.ids, batch.arguments, strict=True):
+                if not refusal and not is_silent:
+                    self.states[id] = SENT
+                call = SubmittedCall(id, pb.CallHeader.FromString(batch.header), arguments, batch.replaces)
+                functions, self._functions = self._functions, []
+                self._calls.put((functions, call))
+        return None if is_silent else [refusal.body, refusal.reason.encode()] if refusal else [OK, b""]
 
 
 @pytest.fixture
@@ -139,11 +217,11 @@ def client(scheduler: FakeScheduler, kvs_server: None) -> Iterator[Client]:
 
 
 @pytest.fixture
-def executor(scheduler: FakeScheduler, kvs_server: None) -> Iterator[FakeExecutor]:
-    """An executor of a scheduler like ours, which gives reasons for refusals."""
+def ingress(scheduler: FakeScheduler, kvs_server: None) -> Iterator[FakeIngress]:
+    """A scheduler like ours, which gives reasons for refusals, with its client."""
     scheduler.answers[ports.CONNECT] = lambda parts: (
-        [KVS_IP.encode(), b""] if parts[-1] == WANTS_REASON else None
+        [KVS_IP.encode(), message_types.OWNS_CALLS.encode()] if parts[-1] == WANTS_REASON else None
     )
     client = connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
-    yield FakeExecutor(scheduler, client)
-    client.close()
+    with closing(FakeIngress(scheduler, client)) as ingress, closing(client):
+        yield ingress

@@ -34,7 +34,7 @@ from ray_sched.serialization.values import dumps, forms_of, from_value, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.codec import WANTS_REASON
-from tests.client.conftest import LOCAL_IP, OK, FakeExecutor, FakeScheduler
+from tests.client.conftest import LOCAL_IP, OK, FakeIngress, FakeScheduler
 from tests.waiting import WAIT_S
 
 NOBODY_IP = "127.0.4.14"
@@ -192,14 +192,14 @@ def test_a_refusal_raises_the_error_of_its_code(scheduler: FakeScheduler, client
         assert type(raised.value) is expected
 
 
-def test_our_scheduler_is_asked_for_reasons(scheduler: FakeScheduler, executor: FakeExecutor) -> None:
+def test_our_scheduler_is_asked_for_reasons(scheduler: FakeScheduler, ingress: FakeIngress) -> None:
     scheduler.refuse(ports.DAG_CREATE, cb.EXECUTION_ERROR, b"it has a cycle: a~0123456789ab, b")
     with pytest.raises(InvalidDagError, match="register DAG 'd': it has a cycle: a, b"):
-        executor.client.register_dag("d", ["a", "b"])
+        ingress.client.register_dag("d", ["a", "b"])
     assert scheduler.requests.get(timeout=WAIT_S)[1][1:] == [WANTS_REASON]
     scheduler.refuse(ports.LIST, cb.NO_RESOURCES, b"the store is away")
     with pytest.raises(NoResourcesError, match="list functions '': the store is away"):
-        executor.client.list()
+        ingress.client.list()
 
 
 def test_a_slow_request_delays_no_other(scheduler: FakeScheduler, client: Client) -> None:

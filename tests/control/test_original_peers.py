@@ -129,8 +129,8 @@ def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbour
         for number in range(10):
             then = m.Continuation(name="step", call=m.DagCall(name="step", output_key=f"end{number}"))
             assert original.call_dag("step", continuation=then).success
-    status = neighbours.actors[names.INGRESS].status
-    eventually(lambda: status()["counts"].get("continuations") == 10, "our scheduler gets all of them")
+    eventually(lambda: len(neighbours.client._kvs.existing([f"end{n}" for n in range(10)])) == 10)
+    assert [neighbours.client.get(f"end{number}") for number in range(10)] == [2] * 10
     assert neighbours.scheduler.all("continuation") == []
 
 

@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import itertools
 import logging
 import os
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import zmq
 
 from ray_sched.core.catalog.updates import Update
+from ray_sched.kvs.store import Store
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.dags import dag
 from tests.executor.bench import Bench, chain
 from tests.ingress.test_loop import CONFIG, running
+from tests.kvs.conftest import serve
 from tests.waiting import eventually
 
 ROUNDS = 60
 SLACK = 12
 """Connections, for example, end in their own time."""
+CACHE = type(functools.cache(len))
 
 
 def count_objects() -> Counter[str]:
     """Objects of this package by class, sockets, and open files."""
+    for cache in [each for each in gc.get_objects() if type(each) is CACHE]:
+        if cache.__module__.startswith("ray_sched.") and cache.cache_info().maxsize:  # it has a limit
+            cache.cache_clear()
     gc.collect()
     classes = (type(each) for each in gc.get_objects())
     found = Counter(cls.__name__ for cls in classes if str(cls.__module__).startswith(("ray_sched.", "zmq.")))
@@ -55,7 +63,10 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
 ) -> None:
     caplog.set_level(logging.CRITICAL, "ray_sched")  # pytest keeps what is logged, with all objects
     updates = itertools.count(1)
-    with running(CONFIG.replace(host="127.0.8.23", **{"constants.remembered": 10})) as ingress:
+    config = CONFIG.replace(host="127.0.8.23", **{"constants.remembered": 10})
+    with ExitStack() as stack:
+        serve(config.kvs_host, stack, Store())
+        ingress = stack.enter_context(running(config))
         ingress.begin()
 
         def update(number: int, *, exists: bool) -> None:
@@ -79,8 +90,8 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
             ingress.reply(ports.FUNCTION_CALL, cb.FunctionCall(name=f"unknown {number}").SerializeToString())
             update(number, exists=False)
 
-        # No Policy takes the events, and requests are cached.
-        check_growth(play, "Status", "StatusReceived", "ExecutorBusy", "Request")
+        # No Policy takes the events. The errors of the calls are in the store of this test.
+        check_growth(play, "Status", "StatusReceived", "ExecutorBusy", "LWW", "Single", "_Times")
 
 
 def test_an_executor_does_not_grow_with_each_call(tmp_path: Path) -> None:
@@ -95,6 +106,9 @@ def test_an_executor_does_not_grow_with_each_call(tmp_path: Path) -> None:
             bench.trigger(cb.DagTrigger(id=f"orphan {number}", target_function="f", source="BEGIN"), 0)
             bench.pin(f"never registered {number}")
             assert bench.result(bench.call("f", 1, 2)) == 2
+            assert bench.ingress.result(bench.ingress.chain({"f": [number]})) == 1
+            bench.ingress.outcomes.clear()
+            bench.ingress.heartbeat()
 
         # The results are in the store of this test, and triggers wait for schedules.
         check_growth(play, "LWW", "Single", "_Times", "DagTrigger")

@@ -1,41 +1,41 @@
+"""Results that a client reads from the store. No scheduler sees the errors among them."""
+
 from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from ray_sched.client.calls.retries import Retry, retry_after
+from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.stored_results import may_retry
 from ray_sched.client.options import Options
 from ray_sched.runtime.remote_errors import pickled
-from ray_sched.serialization.values import dumps, failure
+from ray_sched.serialization.values import error_in, failure
 from ray_sched.wire import cloudburst_pb2 as cb
 
 Cause = cb.RemoteError.Cause
-LIMIT = failure("slow", cause=Cause.TIME_LIMIT)
 RAISED = failure("no key", pickled=pickled(KeyError("key")))
 ONCE = Options(retries=1)
-FIRST = Retry(0.1, is_failure=True)
 
 
 @pytest.mark.parametrize(
     ("result", "options", "failures", "expected"),
     [
-        (dumps("ERROR is a word"), ONCE, 1, None),
-        (failure("ended", cause=Cause.NOT_STARTED), Options(), 9, Retry(0.0)),
-        (failure("elsewhere", cause=Cause.NOT_SHARED), Options(), 9, Retry(0.0, without_shared_memory=True)),
-        (RAISED, Options(), 1, None),
-        (RAISED, ONCE, 1, FIRST),
-        (RAISED, ONCE, 2, None),
-        (RAISED, Options(retries=99), 3, Retry(0.4, is_failure=True)),
-        (RAISED, Options(retries=99), 50, Retry(10.0, is_failure=True)),
-        (RAISED, Options(retries=1, retry_on=(LookupError,)), 1, FIRST),
-        (RAISED, Options(retries=1, retry_on=(ValueError,)), 1, None),
-        (LIMIT, Options(retries=1, retry_on=(TimeoutError,)), 1, FIRST),
-        (failure("died", cause=Cause.EXECUTOR_DIED), Options(retries=1, retry_on=(KeyError,)), 1, FIRST),
-        (failure("memory ran out", cause=Cause.OUT_OF_MEMORY), ONCE, 1, None),
-        (failure("cancelled", cause=Cause.CANCELLED), ONCE, 1, None),
-        (failure("", cb.FUNC_NOT_FOUND), Options(), 1, Retry(0.0, after_registration=True)),
+        (RAISED, Options(), 0, False),
+        (RAISED, ONCE, 0, True),
+        (RAISED, ONCE, 1, False),
+        (RAISED, Options(retries=1, retry_on=(LookupError,)), 0, True),
+        (RAISED, Options(retries=1, retry_on=(ValueError,)), 0, False),
+        (failure("slow", cause=Cause.TIME_LIMIT), Options(retries=1, retry_on=(TimeoutError,)), 0, True),
+        (failure("died", cause=Cause.EXECUTOR_DIED), Options(retries=1, retry_on=(KeyError,)), 0, True),
+        (failure("memory ran out", cause=Cause.OUT_OF_MEMORY), ONCE, 0, False),
+        (failure("cancelled", cause=Cause.CANCELLED), ONCE, 0, False),
+        (failure("", cb.FUNC_NOT_FOUND), ONCE, 0, False),
     ],
 )
-def test_when_a_call_is_repeated(
-    result: bytes, options: Options, failures: int, expected: Retry | None
-) -> None:
-    assert retry_after(result, options, failures, "function 'f'") == expected
+def test_when_a_client_repeats_a_call(result: bytes, options: Options, failures: int, expected: bool) -> None:
+    future: Any = SimpleNamespace(what="function 'f'")
+    call, value = OpenCall(future, b"", b"", 1.0, None), cb.Value.FromString(result)
+    call.options, call.failures = options, failures
+    assert may_retry(call, value, error_in(value)) == expected

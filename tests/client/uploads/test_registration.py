@@ -13,38 +13,31 @@ from ray_sched.client.uploads.registration import LatestFunctions
 from ray_sched.code.captured import Captured
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
-from ray_sched.core.catalog.registry import SEVERAL
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import STORED
-from tests.client.calls.test_renewal import next_call, requests_until
-from tests.client.conftest import OK, FakeExecutor, FakeScheduler
+from tests.client.calls.test_renewal import requests_until
+from tests.client.conftest import FakeIngress, FakeScheduler
 from tests.waiting import WAIT_S
 
 
-def test_a_large_function_goes_to_the_store_once(
-    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
-) -> None:
-    scheduler.reply(ports.FUNCTION_CREATE, OK)
+def test_a_large_function_goes_to_the_store_once(ingress: FakeIngress, kvs: KvsClient) -> None:
     data = bytes(2 * PART_BYTES)
-    executor.client.map(lambda i: data[i], range(20))
-    calls = [next_call(scheduler) for _ in range(20)]
-    ((name, registered),) = {
-        (call.name.removesuffix(SEVERAL), tuple(registered)) for registered, call in calls[1:]
-    }
-    assert registered == () and name not in calls[0][0]
+    ingress.client.map(lambda i: data[i], range(20))
+    calls = [(ingress.next_call().header.name, tuple(ingress.registered)) for _ in range(20)]
+    ((name, registered),) = {*calls[1:]}
+    assert registered == () and name not in calls[0][1]
     assert kvs.existing([f"funcs/{name}"])
 
 
 def test_the_scheduler_takes_a_large_function_with_a_public_name_from_the_store(
-    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
+    scheduler: FakeScheduler, ingress: FakeIngress, kvs: KvsClient
 ) -> None:
-    scheduler.reply(ports.FUNCTION_CREATE, OK)
     data = bytes(2 * PART_BYTES)
-    executor.client.register(lambda library: data, "large")
+    ingress.client.register(lambda library: data, "large")
     message = cb.Function()
     while message.name != "large":  # the program's source files may come first
         message = cb.Function.FromString(requests_until(scheduler, ports.FUNCTION_CREATE)[1])
@@ -56,16 +49,14 @@ def test_the_scheduler_takes_a_large_function_with_a_public_name_from_the_store(
 
 
 def test_a_callback_sends_a_large_function_to_the_scheduler_because_it_cannot_wait_for_the_store(
-    scheduler: FakeScheduler, executor: FakeExecutor, kvs: KvsClient
+    ingress: FakeIngress, kvs: KvsClient
 ) -> None:
-    scheduler.reply(ports.FUNCTION_CREATE, OK)
     data = bytes(2 * PART_BYTES)
-    client = executor.client
+    client = ingress.client
     read = client._kvs.get_future("callback", wait_s=WAIT_S)
     read.add_done_callback(lambda _: client.submit(lambda: data[0]))
     kvs.put_bytes("callback", b"now")
-    registered, call = next_call(scheduler)
-    assert call.name in registered
+    assert ingress.next_call().header.name in ingress.registered
 
 
 def test_the_client_forgets_functions_with_much_data(monkeypatch: pytest.MonkeyPatch) -> None:
