@@ -17,7 +17,7 @@ from typing import Final
 
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.transport.connection import Connection
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -116,8 +116,8 @@ class Batches:
     def _submit(self, calls: list[OpenCall]) -> None:
         batches = []
         for header, group in groupby(calls, _header):
-            alike = [*group]
-            ids, arguments = [call.future.id for call in alike], [call.arguments for call in alike]
+            batch = [*group]
+            ids, arguments = [call.future.id for call in batch], [call.arguments for call in batch]
             batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._request(batches, calls[0], what, partial(self._on_reply, calls))
@@ -148,7 +148,10 @@ def _refusals(reply: list[bytes] | RaySchedError) -> dict[str, list[bytes] | Ray
         return {"": reply}
     if reply[0] == OK.body:
         return {}
-    response = parse(cb.GenericResponse, reply[0])
+    try:
+        response = parse(cb.GenericResponse, reply[0])
+    except BadMessageError as error:
+        return {"": error}
     if not response.success:
         return {"": reply}
     refused = zip(response.refused, response.reasons, strict=True)

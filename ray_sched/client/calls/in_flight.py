@@ -116,7 +116,9 @@ class InFlight:
         port, key = ports.DAG_CALL if header.is_dag else ports.FUNCTION_CALL, future.key or future.id
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
-            if isinstance(reply, RaySchedError) or not parse(cb.GenericResponse, reply[0]).success:
+            try:
+                response_in(reply, f"call {future.what}")
+            except RaySchedError:
                 self._on_refused(call, reply)
             else:
                 call.is_accepted = True

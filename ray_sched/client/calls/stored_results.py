@@ -82,6 +82,6 @@ def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
     cause = value.error.cause
     if call.failures >= call.options.retries or not isinstance(refused, ExecutionError):
         return False
-    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY):
+    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
         return cause == cb.RemoteError.EXECUTOR_DIED
     return isinstance(error_of(value, refused, call.future.what, ""), call.options.retry_on)

@@ -181,6 +181,12 @@ def test_invalid_replies_are_bad_messages(scheduler: FakeScheduler, client: Clie
             client.call_dag("d").get(WAIT_S)
 
 
+def test_an_invalid_reply_to_a_batch_is_a_bad_message(scheduler: FakeScheduler, ingress: FakeIngress) -> None:
+    scheduler.reply(ports.FUNCTION_CALL, b"\xff\xff", b"")
+    with pytest.raises(BadMessageError, match="not a GenericResponse"):
+        ingress.client.call_dag("d").get(WAIT_S)
+
+
 def test_a_call_without_a_reply_times_out_and_is_sent_once(scheduler: FakeScheduler, client: Client) -> None:
     scheduler.reply(ports.DAG_CALL, OK)
     client.call_dag("first")  # so that the time-out does not include the time to connect

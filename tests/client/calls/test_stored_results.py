@@ -33,6 +33,7 @@ ONCE = Options(retries=1)
         (failure("cancelled", cause=Cause.CANCELLED), ONCE, 0, False),
         (failure("", cb.FUNC_NOT_FOUND), ONCE, 0, False),
     ],
+    ids=lambda value: "error" if isinstance(value, bytes) else None,
 )
 def test_when_a_client_repeats_a_call(result: bytes, options: Options, failures: int, expected: bool) -> None:
     future: Any = SimpleNamespace(what="function 'f'")
