@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import pickle
 import threading
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.serialization.values import from_value
+from ray_sched.serialization.values import NOT_FOUND, from_value
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.waiting import WAIT_S, eventually
@@ -175,12 +176,16 @@ def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neig
     for number in range(3):
         neighbours.client.submit(lambda x, number=number: x + number, 10)
         neighbours.client.submit(partial(max, 20 + number), 10)
-    results = [
-        WithoutRaySched(io.BytesIO(m.Value.FromString(call.function).body)).load()(
-            None, *map(from_value, call.arguments.values)
-        )
-        for call in executor.wait_for("call", 6)
-    ]
+    kvs, results = neighbours.client._kvs, []
+    for count in itertools.count(1):  # an original executor reads each function from the store
+        call = executor.wait_for("call", count)[count - 1]
+        if (body := kvs.get_bytes(f"funcs/{call.name}")) is None:
+            kvs.put_bytes(call.response_key, NOT_FOUND)
+            continue
+        function = WithoutRaySched(io.BytesIO(m.Value.FromString(body).body)).load()
+        results.append(function(None, *map(from_value, call.arguments.values)))
+        if len(results) == 6:
+            break
     assert sorted(results) == [10, 11, 12, 20, 21, 22]
 
 

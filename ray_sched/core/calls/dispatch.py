@@ -345,7 +345,7 @@ class Dispatcher:
 
     def _hand_over_call(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> None:
         header = call.header
-        if header.reply_to:  # original clients send nothing that original executors cannot read
+        if call.arguments:
             check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
         self.waiting.take(queue, call, 1)
         message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
@@ -368,7 +368,7 @@ class Dispatcher:
                 return False
             name = plan.names[len(picked)]
             raise NoResourcesError(f"no executor can take {name!r} of DAG {plan.name!r} now: try again")
-        if header.reply_to:
+        if given or header.is_continued:
             check_dag_arguments(plan, given, header.fields.continuation, picked)
         unix_s = call.came_at + self._sessions.unix_offset_s
         self._effects.to_originals += original_messages.schedules(
