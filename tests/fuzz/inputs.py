@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps, to_value
 from ray_sched.wire import anna_pb2 as anna
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2, ports, shared_pb2
+from ray_sched.wire import internal_pb2, message_types, ports, shared_pb2
 from ray_sched.wire.codec import WANTS_REASON
 
 Input = list[tuple[int, list[bytes]]]
@@ -45,8 +46,30 @@ KIND: Final[dict[int, type[Message]]] = {
     ports.CLASSIC.trigger: cb.DagTrigger,
 }
 """The messages that a port takes; other ports take text."""
+_BOTH: Final = {message_types.CANCELLATION: pb.Cancellation, message_types.CREDIT: pb.Credit}
+TYPED: Final[dict[int, dict[bytes, type[Message]]]] = {
+    ports.FUNCTION_CALL: {
+        message_types.SUBMIT: pb.Submit,
+        message_types.CONFIRMATION: pb.Confirmation,
+        message_types.LOOKUP: pb.Lookup,
+        **_BOTH,
+    },
+    ports.CLASSIC.call: {message_types.RUN: pb.Run, **_BOTH},
+}
+"""Our own messages that a port takes, by their types."""
+SESSION: Final = 0x5E55_1000_5E55_1000
+"""A target replaces it by the session of its executor."""
 KINDS: Final = sorted(
-    {*KIND.values(), cb.Value, shared_pb2.StringSet, anna.KeyResponse, anna.KeyAddressResponse},
+    {
+        *KIND.values(),
+        pb.Submit,
+        pb.Run,
+        pb.Answers,
+        cb.Value,
+        shared_pb2.StringSet,
+        anna.KeyResponse,
+        anna.KeyAddressResponse,
+    },
     key=lambda kind: kind.DESCRIPTOR.name,
 )
 
@@ -115,6 +138,10 @@ def _fill(draw: st.DrawFn, message: Message, depth: int) -> None:
 
 
 def _scalars(field: FieldDescriptor) -> st.SearchStrategy[Any]:
+    if field.name == "session":
+        return st.sampled_from([SESSION, SESSION, SESSION, 0, 1])
+    if field.name == "header":
+        return st.sampled_from(HEADERS) | messages(pb.CallHeader) | st.sampled_from(BODIES)
     if field.type == FieldDescriptor.TYPE_STRING:
         return st.sampled_from(TEXTS) | st.text(st.characters(exclude_categories=("Cs",)), max_size=12)
     if field.type == FieldDescriptor.TYPE_BYTES:
@@ -192,7 +219,9 @@ def usual() -> dict[int, list[bytes]]:
             for fields in (
                 {"running": True}, {"running": True, "tid": 1}, {"running": True, "type": internal_pb2.GPU},
                 {"running": True, "process": 1}, {"running": True, "process": 2}, {"process": 1}, {},
-                {"running": True, "reconnections": 2**31}, {"running": True, "utilization": math.nan},
+                {"running": True, "session": 1, "tid": 2},
+                {"running": True, "session": 1, "tid": 2, "pid": 1, "last_run": 2**64 - 1},
+                {"running": True, "utilization": math.nan},
             )
         ],
         ports.SCHEDULER_UPDATE: [
@@ -226,6 +255,24 @@ def usual() -> dict[int, list[bytes]]:
 
 
 USUAL: Final = usual()
+HEADERS: Final = [
+    pb.CallHeader(name=name, is_dag=name == "d", **fields).SerializeToString()
+    for name in "fd"
+    for fields in ({}, {"caller": "f", "reply_to": f"tcp://{NOWHERE}:9000"}, {"options": {"key": "f"}})
+]
+
+
+@st.composite
+def typed(draw: st.DrawFn, port: int) -> list[bytes]:
+    """One of our own messages and its type. Most batches have arguments for each id, as they must."""
+    message_type, kind = draw(st.sampled_from([*TYPED[port].items()]))
+    message: Any = kind.FromString(draw(messages(kind)))
+    for batch in message.batches if kind is pb.Submit else [message] if kind is pb.Run else ():
+        if draw(st.integers(0, 4)):
+            batch.ids.append(draw(st.text("abc", min_size=1)))
+            batch.arguments[:] = [*batch.arguments, *[b""] * len(batch.ids)][: len(batch.ids)]
+            batch.header = batch.header or draw(st.sampled_from(HEADERS))
+    return [message.SerializeToString() if draw(st.integers(0, 9)) else draw(ANY), message_type]
 
 
 # --- inputs ---
@@ -266,6 +313,8 @@ def frames(draw: st.DrawFn, port: int) -> list[bytes]:
     """The frames of one message: mostly as peers send it, a request with an empty frame before it."""
     if not draw(st.integers(0, 3)):
         return draw(st.lists(ANY | st.sampled_from([b"", WANTS_REASON, b"\0"]), min_size=1, max_size=5))
+    if port in TYPED and draw(st.booleans()):
+        return [b""] * (port in ports.REQUEST_PORTS) + draw(typed(port))
     choices = [ANY, st.sampled_from(USUAL.get(port, REAL)), messages(KIND.get(port))]
     body = draw(st.one_of(choices))
     if port not in ports.REQUEST_PORTS:
@@ -275,5 +324,7 @@ def frames(draw: st.DrawFn, port: int) -> list[bytes]:
 
 def any_input(of: Sequence[int]) -> st.SearchStrategy[Input]:
     """Some messages, each to one of the ports."""
-    message = st.sampled_from(of).flatmap(lambda port: st.tuples(st.just(port), frames(port)))
+    message = st.sampled_from([*of, *[port for port in of if port in TYPED] * 3]).flatmap(
+        lambda port: st.tuples(st.just(port), frames(port))
+    )
     return st.lists(message, min_size=1, max_size=6)

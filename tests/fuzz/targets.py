@@ -29,7 +29,7 @@ from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.core.checks import check_pins, check_table
 from tests.executor.bench import Bench
-from tests.fuzz.inputs import NOWHERE
+from tests.fuzz.inputs import NOWHERE, SESSION
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, FakeManagement, FakePeer, LegacyClient, Pusher
 
@@ -224,9 +224,19 @@ class ExecutorPorts(Target):
         # A call waits that long for references to keys that do not exist.
         settings = {"executor.reference_timeout_s": 0.05, "executor.functions_per_executor": 1_000_000}
         self._departed = threading.Event()
-        self._bench.start(config=self._bench.config.replace(**settings), on_departed=self._departed.set)
+        self._keys = itertools.count()
+        config = self._bench.config.replace(**settings)
+        self._bench.start(config=config, on_departed=self._departed.set, on_stuck=lambda: None)
+
+    def send(self, port: int, frames: list[bytes]) -> None:
+        played, real = (each.to_bytes(8, "little") for each in (SESSION, self._bench.ingress.sessions[0]))
+        super().send(port, [frame.replace(played, real) for frame in frames])
 
     def check(self) -> None:
+        # Messages of one connection are handled in order.
+        key = f"last-{next(self._keys)}"
+        self.send(ports.CLASSIC.call, [cb.FunctionCall(name="f", response_key=key).SerializeToString()])
+        assert self._bench.result(key) == 0
         assert self._bench.result(self._bench.call("f", 1, 2)) == 2
         assert not self._departed.is_set()
 

@@ -18,9 +18,10 @@ from google.protobuf.message import Message
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.wire import anna_pb2 as anna
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire import ports, shared_pb2
+from ray_sched.wire import message_types, ports, shared_pb2
 from ray_sched.wire.relay_protocol import HELLO, WELCOME, RelaySession
 from ray_sched.wire.relay_protocol import Message as Relayed
 from tests.control.in_process import group
@@ -49,10 +50,50 @@ ANSWERS = (anna.KeyResponse(type=anna.GET), anna.KeyAddressResponse())
 """What the Scheduler and the Policy get at ports of their own."""
 
 
+def send_typed(bait: Bait, pusher: Pusher) -> None:
+    """Send our own requests, and the report of an executor that has some of those calls."""
+    header, caller = pb.CallHeader(name="hostile_f"), {"caller": "hostile", "reply_to": f"tcp://{NOWHERE}:9"}
+    headers = [*with_bait(header, bait), *[header.SerializeToString()] * len(payloads(bait))]
+    batches = [
+        pb.Batch(header=each, ids=[f"hostile-{number}"], arguments=[arguments])
+        for number, (each, arguments) in enumerate(
+            zip(headers, itertools.cycle(with_bait(cb.Arguments(), bait)))
+        )
+    ]
+    requests = {
+        message_types.SUBMIT: [pb.Submit(batches=batches).SerializeToString(), *with_bait(pb.Submit(), bait)],
+        message_types.CANCELLATION: with_bait(pb.Cancellation(), bait),
+        message_types.CREDIT: with_bait(pb.Credit(), bait),
+        message_types.CONFIRMATION: with_bait(pb.Confirmation(**caller), bait),
+        message_types.LOOKUP: with_bait(pb.Lookup(**caller), bait),
+    }
+    status = internal.ThreadStatus(ip=NOWHERE, tid=2, running=True, session=7)
+    with (
+        zmq.Context() as context,
+        context.socket(zmq.REQ) as client,
+        context.socket(zmq.PULL) as executor,
+    ):
+        client.rcvtimeo = executor.rcvtimeo = int(WAIT_S * 1000)
+        executor.bind(ports.tcp(NOWHERE, ports.CLASSIC.call + status.tid))
+        client.connect(ports.tcp(HOST, ports.FUNCTION_CALL))
+        pusher.push(ports.tcp(HOST, ports.STATUS), status.SerializeToString())
+        for message_type, bodies in requests.items():
+            for body in bodies:
+                client.send_multipart([body, message_type])
+                client.recv_multipart()
+        for number, value in enumerate(payloads(bait), 1):
+            while not (run := pb.Run.FromString(executor.recv_multipart()[0])).ids:
+                pass
+            report = pb.Report(number=number, outcomes=[pb.Outcome(run=run.first, value=value, stored=value)])
+            report.progress.add(run=run.first).progress.item = value
+            news = internal.ThreadStatus(last_run=run.first + len(run.ids) - 1, reports=[report])
+            pusher.push(ports.tcp(HOST, ports.STATUS), status.SerializeToString() + news.SerializeToString())
+
+
 def send_to_relay(hostile: list[bytes]) -> None:
     """Send each as a whole message, as a destination, and as a call. The relay refuses PUSH sockets."""
     session = RelaySession()
-    hello = partial(session.once, HELLO, b"hostile", b"0", b"")
+    hello = partial(session.unnumbered, HELLO, b"hostile", b"0", b"")
     with zmq.Context() as context, context.socket(zmq.DEALER) as relay:
         relay.linger, relay.rcvtimeo = 0, int(WAIT_S * 1000)
         relay.connect(ports.tcp(HOST, ports.RELAY))
@@ -106,6 +147,7 @@ def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path
                     client.request(port, body)
                 else:
                     pusher.push(ports.tcp(HOST, port), body)
+        send_typed(bait, pusher)
         send_to_relay([*bodies[ports.FUNCTION_CALL], *payloads(bait)])
         # Keys that the control plane reads.
         keys = ("hostile_key", f"ANNA_METADATA|cache_ip|{NOWHERE}", "funcs/index-allfuncs", "funcs/hostile_h")

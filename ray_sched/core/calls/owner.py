@@ -281,7 +281,7 @@ class CallOwner:
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
         """Take in a status of one of our executors, after `ExecutorTable` has."""
         session, lost = self.sessions.on_status(address, status, now)
-        self._executors.on_load(address, status, session.sent - status.last_run, now)
+        self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
         if lost:
             self._on_lost(lost, ENDED, now)
         for report in status.reports:

@@ -35,6 +35,8 @@ PROBE_S: Final = 1.0
 """Time between two probes of a silent executor."""
 NUMBERS_PER_S: Final = 10_000_000
 """Numbers begin at the Unix time in these units, and so above all that an earlier session or Ingress used."""
+MAX_NUMBER: Final = 2**63
+"""No Ingress has used such a number. Counting on from it might overflow."""
 ENDED: Final = "the executor ended while it ran this call"
 SILENT: Final = "the executor that had this call does not answer any more; the call may have run"
 
@@ -83,7 +85,7 @@ class Sessions:
             session = self._begin(address, status.session, now)
         if session.pid != (pid := status.pid):
             session.pid, session.gone_at = pid, math.inf
-            if status.last_run > session.sent:  # the clock was set back
+            if session.sent < status.last_run < MAX_NUMBER:  # the clock was set back
                 session.sent = status.last_run + NUMBERS_PER_S
             self.send_heartbeat(session)
         session.received = status.last_run
