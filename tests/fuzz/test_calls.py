@@ -32,7 +32,7 @@ from ray_sched.wire import internal_pb2 as internal
 from tests.dags import dag
 from tests.fuzz.inputs import NOWHERE
 
-SEEDS: Final = 60 * int(float(os.environ.get("FUZZ_SECONDS", "1")))
+SEEDS: Final = 70 * int(float(os.environ.get("FUZZ_SECONDS", "1")))
 FIRST_SEED: Final = int(os.environ.get("FUZZ_SEED", "1"))
 STEPS: Final = 80
 ADDRESS: Final = f"tcp://{NOWHERE}:9000"

@@ -75,6 +75,7 @@ class CallKeys:
 
 
 def _identity(header: Header) -> tuple[str, str]:
+    name = header.fields.first_name or header.name
     if fingerprint := header.fields.fingerprint:
-        return f"{header.name.partition(GENERATED_MARK)[0]}{GENERATED_MARK}{fingerprint}", header.key
-    return header.name, header.key
+        return f"{name.partition(GENERATED_MARK)[0]}{GENERATED_MARK}{fingerprint}", header.key
+    return name, header.key

@@ -123,6 +123,8 @@ def continued(
     if before is None:
         return split(call)
     header = pb.CallHeader.FromString(before.raw)
+    if before.key:
+        header.first_name = header.first_name or header.name
     header.name = call.name
     _set_destination(header, call)
     return header_of(header.SerializeToString()), cb.DagCall(
