@@ -29,6 +29,7 @@ VARIABLES: Final = {
     "RAY_worker_niceness": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_event_stats": "0",
+    "RAY_raylet_start_wait_time_s": "200",
     "RAY_SCHED_START_TIMEOUT_S": "200",
 }
 COMMAND_S: Final = 240.0
@@ -43,6 +44,8 @@ def are_possible() -> bool:
 
 
 class Machine:
+    """Each command has a session of its own, and so a share of the cores, as each actor has."""
+
     def __init__(self, ip: str, enter: list[str], variables: dict[str, str], folder: Path) -> None:
         self.ip = ip
         self.enter = enter
@@ -57,7 +60,12 @@ class Machine:
         """Start a command, with pipes for its input and output."""
         pipe = subprocess.PIPE
         return subprocess.Popen(
-            [*self.enter, *command], env=self._variables, stdin=pipe, stdout=pipe, text=True
+            [*self.enter, *command],
+            env=self._variables,
+            stdin=pipe,
+            stdout=pipe,
+            text=True,
+            start_new_session=True,
         )
 
     def run(self, script: str) -> str:
@@ -65,7 +73,13 @@ class Machine:
         with tempfile.TemporaryFile("w+") as file:  # a pipe would stay open in the servers that it starts
             command = [*self.enter, "sh", "-ec", script]
             done = subprocess.run(
-                command, env=self._variables, stdout=file, stderr=file, timeout=COMMAND_S, check=False
+                command,
+                env=self._variables,
+                stdout=file,
+                stderr=file,
+                timeout=COMMAND_S,
+                check=False,
+                start_new_session=True,
             )
             file.seek(0)
             output = file.read()
