@@ -210,8 +210,9 @@ class ExecutorUpdates:
         executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
         # Only the successor knows why the process has ended, and which of several runs has started. On a busy
         # machine it may take longer. Another machine may have failed, and then none comes.
-        is_awaited = address[0] == self._config.host or (executor is not None and len(executor.runs) > 1)
-        if not (will_restart and is_awaited):
+        if will_restart and address[0] == self._config.host:
+            self._owner.sessions.on_alive(address, now)  # the successor gets a whole time-out
+        elif not will_restart or executor is None or len(executor.runs) <= 1:
             self._owner.sessions.on_died(address, pid, now)
         if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
             executor.awaiting_status = (

@@ -67,6 +67,7 @@ def test_the_next_process_is_awaited_on_this_machine(
     ingress = Ingress()
     call = ingress.restore_call()
     ingress.report(address)
-    ingress.executors.died(address, will_restart, PID, 0.0)
-    ingress.owner.tick(SUCCESSOR_S)
+    died_at = CONFIG.scheduler.executor_timeout_s - 1 if state == SENT else 0.0
+    ingress.executors.died(address, will_restart, PID, died_at)
+    ingress.owner.tick(died_at + SUCCESSOR_S)
     assert call.state == state
