@@ -24,9 +24,14 @@ def take_over(files: dict[str, Path], owner: CallOwner, now: float) -> None:
     Executors answer the calls in their own files. So only those need an error that may have been on their
     way, or have a continuation. It gives way to a result.
     """
-    for _, _, is_dag, _, id, body, *_ in _records(files[WAITING]):
+    seen: set[str] = set()
+    for number, _, is_dag, _, key, body, *_ in _records(files[WAITING]):
         call = cb.DagCall.FromString(body) if is_dag else cb.FunctionCall.FromString(body)
-        if (id := call.id or id) not in owner.table.calls:
+        id = call.id or (f"{key}.{number}" if key in seen else key)  # calls may share the key of a result
+            f"{id}.{number}" if id in seen else id
+        )  # the key for the result, which calls may share
+        seen.add(id)
+        if id not in owner.table.calls:
             header, arguments = split(call, body)
             owner.table.add(header, [id], [arguments], now)
     sent = [call for name in LOGS for calls in _records(files[name]) for call in calls]
