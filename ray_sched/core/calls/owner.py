@@ -287,7 +287,7 @@ class CallOwner:
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
-        if status.wants_receipt:
+        if status.wants_receipt or session.reports.received < session.reports.seen:
             self.sessions.send_heartbeat(session)
 
     def _on_report(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
