@@ -200,9 +200,8 @@ def _whole_id(call: Call) -> str:
 
 
 def _executors_of(call: Call) -> list[str]:
-    sent = next(
-        (detail for _, event, detail in call.history() if event in (events.SEND, events.HAND_OVER)), None
-    )
+    sends = (detail for _, event, detail in call.history() if event in (events.SEND, events.HAND_OVER))
+    sent = call.detail if call.state == SENT else next(sends, None)  # a snapshot has only the latest event
     return [] if sent is None else ["{}:{}".format(*address) for address in sent[0]]
 
 
@@ -279,8 +278,9 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
             sent, functions = Sent(*detail), _functions_of(owner, call)
             if at > since:
                 yield at, f"it waited for {at - since:.3f} s until an executor had room"
-            candidates = "{} available and {} overloaded candidates".format(*sent.candidates)
-            for function, address in zip(functions, itertools.cycle(sent.executors)):
+            picks = itertools.cycle(zip(sent.executors, sent.candidates, strict=True))
+            for function, (address, sizes) in zip(functions, picks, strict=False):
+                candidates = "{} available and {} overloaded candidates".format(*sizes)
                 gone = "" if address in executors.executors else ", which is gone by now,"
                 yield (
                     at,

@@ -41,8 +41,8 @@ class Sent(NamedTuple):
     """One; for a DAG on original executors, that of each function."""
     session: int
     """The executor's; 0 for original executors, which do not report what becomes of a call."""
-    candidates: tuple[int, int]
-    """How many executors were available, and how many overloaded."""
+    candidates: tuple[tuple[int, int], ...]
+    """For each of `executors`: how many were available, and how many overloaded."""
 
 
 class Ended(NamedTuple):

@@ -133,6 +133,9 @@ class Dispatcher:
             if not is_for_ours and self._hand_over_dag(plan, call, now):
                 return
             if not plan.is_chain:
+                for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
+                    if not self._executors.reporting[kind] and not self._may_come(kind, now):
+                        raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
                 self._owner.expand(call, plan, now)
                 return
             queue, run_us = self.waiting.lanes[plan.kinds[0]].ours, self._work_us(plan.names)
@@ -297,9 +300,7 @@ class Dispatcher:
 
     def _reserved_for(self, call: Call, kind: str, run_us: int, now: float) -> Executor | None:
         reserve = self._reserves.get(kind)
-        if reserve is None or reserve.executor is None or call.header.depth:
-            return None
-        if not reserve.is_light(call.turn, run_us):
+        if reserve is None or call.header.depth or not reserve.is_light(call.turn, run_us):
             return None
         reserve.note(call.turn, run_us, now)
         return reserve.executor if reserve.has_room else None
@@ -326,7 +327,7 @@ class Dispatcher:
             ids, arguments = [call.id for call in calls], [call.arguments for call in calls]
         constant = _run_fields(header, functions, tuple([self.codes.get(name, 0) for name in functions]))
         numbers = self._sessions.send(session, calls, constant, pb.Run(ids=ids, arguments=arguments))
-        detail = (executor.address,), session.id, self._executors.room[executor.kind].sizes
+        detail = (executor.address,), session.id, (self._executors.room[executor.kind].sizes,)
         self._table.transition(calls, SEND, now, detail, numbers)
         self._count(header, functions, [executor] * len(functions), len(calls), now)
 
@@ -350,7 +351,7 @@ class Dispatcher:
         self.waiting.take(queue, call, 1)
         message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
         self._effects.to_originals.append((executor, original_messages.CALL, message))
-        self._hand_over(call, (header.name,), [executor], self._executors.free[queue.kind].sizes, now)
+        self._hand_over(call, (header.name,), [executor], (self._executors.free[queue.kind].sizes,), now)
         self._executors.book(executor)
 
     def _hand_over_dag(self, plan: Plan, call: Call, now: float) -> bool:
@@ -374,7 +375,8 @@ class Dispatcher:
         self._effects.to_originals += original_messages.schedules(
             plan, header, call.id, given, picked, unix_s
         )
-        self._hand_over(call, plan.names, picked, executors.functions[plan.names[0]].sizes, now)
+        sizes = tuple([executors.functions[name].sizes for name in plan.names])
+        self._hand_over(call, plan.names, picked, sizes, now)
         return True
 
     def _hand_over(
@@ -382,7 +384,7 @@ class Dispatcher:
         call: Call,
         functions: tuple[str, ...],
         picked: list[Executor],
-        sizes: tuple[int, int],
+        sizes: tuple[tuple[int, int], ...],
         now: float,
     ) -> None:
         self._table.transition([call], HAND_OVER, now, (tuple([each.address for each in picked]), 0, sizes))

@@ -22,12 +22,12 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from ray_sched.config import Config
-from ray_sched.core.placement.availability import ROOM_US, Availability
+from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
 from ray_sched.core.placement.executor_pool import ExecutorPool
 
-__all__ = ["DEPARTED_KEPT", "ROOM_US", "ExecutorPool", "ExecutorTable"]
+__all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 
 MAX_PAUSE_S = 2.0
 """After a longer time between two checks for silent executors, this process itself was suspended."""
