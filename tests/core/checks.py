@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ray_sched.core.calls.call import QUEUED, SENT
+from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
 from ray_sched.core.placement.cached_keys import CachedKeys
@@ -29,6 +31,17 @@ def check_table(table: ExecutorTable) -> None:
         assert sum(map(len, pool.by_ip.values())) == len(pool.available)
     assert all(table.functions.values()), "a function without executors has no pool"
     check_cached_keys(table.cached_keys)
+
+
+def check_calls(owner: CallOwner) -> None:
+    calls, waiting = owner.table.calls.values(), owner.dispatcher.waiting
+    queued = [call for call in calls if call.state == QUEUED]
+    assert {*queued} == {*waiting}
+    assert len(queued) == waiting.count == sum(waiting.number.values())
+    assert waiting.bytes == sum(len(call.arguments) for call in queued)
+    in_sessions = [call for session in owner.sessions.by_address.values() for call in session.calls.values()]
+    assert {*in_sessions} == {call for call in calls if call.state == SENT and call.detail[1]}
+    assert all(call.holds >= 0 for call in calls)
 
 
 def check_cached_keys(cached: CachedKeys) -> None:

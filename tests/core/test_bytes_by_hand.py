@@ -7,12 +7,11 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.calls.call_messages import SCHEDULE
-from ray_sched.core.calls.dispatch import Dispatcher
+from ray_sched.core.calls.original_messages import SCHEDULE, OriginalCall, split
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint
-from tests.core.tables import Scheduler
+from tests.core.group import Group
 from tests.dags import dag
 
 TEXT = st.text(max_size=20) | st.just("x" * 2000)  # the length takes one byte, or two
@@ -26,10 +25,13 @@ FUNCTIONS = ["f", "gé", "h" * 200]
 CHAIN = dag("dag", "->".join(FUNCTIONS))
 
 
-def dispatcher() -> Dispatcher:
-    scheduler = Scheduler(CHAIN)
-    scheduler.executor(7, *FUNCTIONS)
-    return scheduler.dispatcher
+def sent(call: OriginalCall) -> list[tuple[str, bytes]]:
+    """Return the ports and the messages that an original executor gets for a call with the id "the-id"."""
+    group = Group(0, CHAIN)
+    group.original(7, *FUNCTIONS)
+    header, arguments = split(type(call).FromString(body := call.SerializeToString()), body)
+    group.submit(header, "the-id", given=arguments)
+    return [(port, message) for _, port, message in group.effects.to_originals]
 
 
 @settings(max_examples=40)
@@ -57,8 +59,7 @@ def test_a_schedule(
     )
     # With a field that this version does not know.
     received = cb.DagCall.FromString(call.SerializeToString() + delimited(15, b"unknown"))
-    sends = dispatcher().place_dag(received, 1.0, 1.6e9, "the-id")[1]
-    schedules = [cb.DagSchedule.FromString(body) for _, kind, body in sends if kind == SCHEDULE]
+    schedules = [cb.DagSchedule.FromString(body) for port, body in sent(received) if port == SCHEDULE]
     assert len(schedules) == len(FUNCTIONS)
     for number, schedule in enumerate(schedules):
         assert schedule == cb.DagSchedule(
@@ -72,7 +73,7 @@ def test_a_schedule(
             response_address=address,
             output_key=output_key,
             client_id=client_id,
-            start_time=1.6e9,
+            start_time=1.6e9 + 1000,
             continuation=continuation or cb.Continuation(),
         )
         assert schedule.HasField("continuation")
@@ -92,13 +93,14 @@ def test_a_schedule(
     )
 )
 def test_a_one_shot_call(call: cb.FunctionCall) -> None:
-    dispatched = dispatcher().place(call, 1.0)
-    ((_, _, body),) = dispatched[1]
-    expected = cb.FunctionCall()
-    expected.CopyFrom(call)
-    expected.response_key = dispatched[0]
-    assert cb.FunctionCall.FromString(body) == expected
-    assert dispatched[0] == (call.response_key or dispatched[0]) != ""
+    ((_, body),) = sent(call)
+    call.response_key = call.response_key or "the-id"
+    if call.source_hint != cb.STORAGE or not call.locations:  # each means nothing without the other
+        call.ClearField("source_hint")
+        call.ClearField("locations")
+    received = cb.FunctionCall.FromString(body)
+    received.arguments.SetInParent()
+    assert received == call
 
 
 @given(TEXT)

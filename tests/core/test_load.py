@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.executing.load import DELAY_S, REPEATS_S, ExecutorLoad, Utilization
+from ray_sched.core.executing.load import LATE_S, REPEATS_S, ExecutorLoad, Utilization
 from ray_sched.wire import internal_pb2 as internal
 
 
@@ -34,18 +34,28 @@ def report(load: ExecutorLoad, now: float, runs: int = 0) -> dict[str, int]:
 
 
 def test_an_interrupted_run_among_short_ones_does_not_make_the_function_long() -> None:
-    load, each_s = ExecutorLoad(), [0.00002] * 20 + [0.004]
-    load.ran("f", sum(each_s), 1.0, each_s)
-    assert report(load, 1.0) == {"f": 20}
+    load = ExecutorLoad()
+    for run_s in [0.00002] * 10 + [0.004] + [0.00002] * 10:
+        load.ran("f", run_s, 1.0)
+        assert load.usual_s("f") < 0.0001
+    assert load.usual_s("f") == pytest.approx(0.00002, rel=0.2)
 
 
-def test_a_report_is_due_at_once_after_long_or_changed_runs_and_later_after_short_ones() -> None:
+def test_a_function_is_late_after_its_usual_time_unless_it_is_new_or_long() -> None:
+    load = ExecutorLoad()
+    load.ran("short", 0.2, 1.0)
+    load.ran("long", 5.0, 1.0)
+    late_s = [load.late_after_s(name) - LATE_S for name in ("short", "long", "new")]
+    assert late_s == pytest.approx([0.2, 0.0, 0.0], abs=1e-5)
+
+
+def test_a_report_is_due_at_once_after_long_or_changed_runs_but_not_after_short_ones() -> None:
     load = ExecutorLoad()
     load.ran("f", 0.0001, 1.0)
     assert load.due_at == 1.0, "its run time is new"
-    assert report(load, 1.0) == {"f": 100}
+    assert report(load, 1.0) == {"f": 101}
     load.ran("f", 0.0001, 1.001)
-    assert load.due_at == 1.001 + DELAY_S
+    assert load.due_at == 1.0 + REPEATS_S[0]
     for _ in range(5):
         load.ran("f", 0.0001, 1.002)
     assert load.due_at == 1.002, "its runs took half a millisecond together"
@@ -55,9 +65,9 @@ def test_a_report_is_due_at_once_after_long_or_changed_runs_and_later_after_shor
 def test_a_first_run_that_loads_modules_does_not_count_for_long() -> None:
     load = ExecutorLoad()
     load.ran("f", 0.2, 1.0)
-    assert report(load, 1.0) == {"f": 200_000}
+    assert report(load, 1.0) == {"f": 200_001}
     load.ran("f", 0.001, 2.0)
-    assert report(load, 2.0) == {"f": 1000}
+    assert report(load, 2.0) == {"f": 1001}
 
 
 def test_an_idle_executor_repeats_its_report() -> None:

@@ -7,13 +7,9 @@ from collections.abc import Iterable
 
 from hypothesis import given
 from hypothesis import strategies as st
-from ray_sched.core.calls.lost_calls import OpenCalls
 
-from ray_sched.core.calls.destination import Destination
 from ray_sched.core.executing.events import (
     AnswerPin,
-    CallArrived,
-    DagRequest,
     DepartArrived,
     DropDuplicate,
     Effect,
@@ -30,6 +26,7 @@ from ray_sched.core.executing.events import (
     Tick,
     TriggerArrived,
 )
+from ray_sched.core.executing.requests import DagRequest, OriginalRequest
 from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -82,33 +79,7 @@ def runs(queue: ExecutorQueue) -> list[Run]:
 
 
 def bodies(run: Run) -> list[list[bytes]]:
-    return [[value.body for value in request.arguments] for request in run.requests]
-
-
-def test_open_calls_are_active_or_wait_for_triggers() -> None:
-    def to(call: str) -> Destination:
-        return Destination.of_result(schedule(call))
-
-    queue, begun = new_queue(), {1: to("waits"), 2: to("ready"), 3: to("multi"), 4: to("just arrived")}
-    feed(queue, ScheduleArrived(schedule("waits", triggers=["a", "b"]), 1))
-    feed(queue, ScheduleArrived(schedule("ready"), 2), ScheduleArrived(schedule("multi", multi=True), 3))
-    assert queue.open_calls(begun) == OpenCalls(
-        ["just arrived"], [("waits", ("f", 0)), ("ready", ("f", 0)), ("multi", ("f", 0))]
-    )
-    feed(queue, TriggerArrived(trigger("waits", "f", "b")))
-    feed(queue, TriggerArrived(trigger("ready")), TriggerArrived(trigger("multi")))
-    expected = OpenCalls(["ready", "multi", "just arrived"], [("waits", ("f", 1))])
-    assert queue.open_calls(begun) == expected
-    running = queue.next_work()
-    assert isinstance(running, Run)
-    assert queue.open_calls(begun) == expected
-    feed(queue, Finished(running, (True,)))
-    invalid = queue.next_work()
-    assert isinstance(invalid, Run)
-    feed(queue, Finished(invalid, (False,)))
-    assert queue.open_calls({1: to("waits"), 3: to("multi")}) == OpenCalls(
-        [], [("waits", ("f", 1)), ("multi", ("f", 0))]
-    )
+    return [[value.body for value in request.arguments().values] for request in run.requests]
 
 
 @given(data=st.data(), sources=st.lists(st.sampled_from("abcdef"), min_size=1, unique=True))
@@ -180,7 +151,7 @@ def test_a_schedule_without_its_dag_runs() -> None:
     feed(queue, TriggerArrived(trigger("1")))
     (run,) = runs(queue)
     assert isinstance(run.requests[0], DagRequest)
-    assert run.requests[0].arguments == []
+    assert run.requests[0].arguments().values == []
 
 
 def test_at_most_a_thousand_pins_wait() -> None:
@@ -197,7 +168,7 @@ def test_at_most_a_thousand_pins_wait() -> None:
 def test_only_deeper_calls_run_while_a_function_waits() -> None:
     queue = new_queue()
     for entry, depth in enumerate((0, 2, 1)):
-        feed(queue, CallArrived(cb.FunctionCall(name="f", depth=depth), entry))
+        feed(queue, OriginalRequest.of_call(cb.FunctionCall(name="f", depth=depth), entry))
     assert queue.queued_from(1) == 2
     deep = queue.next_work(2)
     assert isinstance(deep, Run)
@@ -208,12 +179,16 @@ def test_only_deeper_calls_run_while_a_function_waits() -> None:
 
 def test_a_call_without_its_keys_lets_others_run_and_keeps_a_departing_executor() -> None:
     queue = new_queue()
-    feed(queue, CallArrived(cb.FunctionCall(name="waits"), 1), CallArrived(cb.FunctionCall(name="next"), 2))
+    feed(
+        queue,
+        OriginalRequest.of_call(cb.FunctionCall(name="waits"), 1),
+        OriginalRequest.of_call(cb.FunctionCall(name="next"), 2),
+    )
     run = queue.next_work()
-    assert isinstance(run, Run) and run.function == "waits"
+    assert isinstance(run, Run) and run.requests[0].function == "waits"
     feed(queue, Finished(run, (False,)), DepartArrived())
-    assert [run.function for run in runs(queue)] == ["next"]
+    assert [run.requests[0].function for run in runs(queue)] == ["next"]
     assert (queue.waiting, queue.next_work()) == (1, None)
     feed(queue, KeysExist(run.requests[0]))
-    assert [run.function for run in runs(queue)] == ["waits"]
+    assert [run.requests[0].function for run in runs(queue)] == ["waits"]
     assert (queue.waiting, queue.next_work()) == (0, Leave())

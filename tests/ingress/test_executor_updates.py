@@ -7,34 +7,28 @@ from typing import Any
 
 import pytest
 
-from ray_sched.cluster.messages import Event, StatusReceived
+from ray_sched.cluster.messages import StatusReceived
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.wire import internal_pb2
-from tests.faults.simulated import CONFIG, HEARTBEAT_S, Core, Ignore, World
+from tests.ingress import handlers
+from tests.ingress.handlers import CONFIG
 
 A: Address = ("10.0.0.1", 0)
 
 
-class Events(Ignore):
-    """Keeps the statuses that are forwarded to the Policy."""
-
-    def __init__(self) -> None:
-        self.statuses: list[StatusReceived] = []
-
-    def add(self, event: Event, *, urgent: bool = False) -> None:
-        if isinstance(event, StatusReceived):
-            self.statuses.append(event)
-
-
-class Ingress(Core):
+class Ingress:
     def __init__(self, folder: Path, **config: Any) -> None:
-        self.events = Events()
-        super().__init__(World(1, folder), folder, CONFIG.replace(**config), self.events)
+        self.around = handlers.Ingress(folder, **config)
+        self.handler, self.executors = self.around.handler, self.around.handler.executors
+        self.executors.on_restored(1000.0)
         self.ended: list[Address] = []
-        self.cut: list[tuple[Address, int]] = []
-        self.lost.executor_ended = lambda address, now: self.ended.append(address)  # type: ignore[method-assign]
-        self.lost.reconnected = lambda address, times, now: self.cut.append((address, times))  # type: ignore[method-assign]
+        self.handler.owner.handed_over.on_executor_ended = lambda address, now: self.ended.append(address)
+
+    @property
+    def statuses(self) -> list[StatusReceived]:
+        """Those that were forwarded to the Policy."""
+        return [event for event in self.around.events if isinstance(event, StatusReceived)]
 
     def report(self, now: float = 1000.0, **fields: Any) -> None:
         fields = {"ip": A[0], "running": True, **fields}
@@ -95,69 +89,50 @@ def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: Ingre
 def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
     for _ in range(3):
         ingress.report(functions=["f"])
-    assert len(ingress.events.statuses) == 1
+    assert len(ingress.statuses) == 1
     ingress.executors.send(((*A, "unpin", b"f"),), 1000.0)
     for _ in range(2):  # the first one confirms the unpin
         ingress.report()
-    assert len(ingress.events.statuses) == 2
+    assert len(ingress.statuses) == 2
     ingress.executors.send(((*A, "pin", b""),), 1000.0)
     for _ in range(2):  # the first one may be the answer to the pin
         ingress.report()
-    assert len(ingress.events.statuses) == 3
-
-
-def test_calls_count_as_done_unless_one_is_on_its_way(ingress: Ingress) -> None:
-    done: list[tuple[Address, float]] = []
-    ingress.lost.done = lambda address, until: done.append((address, until))  # type: ignore[method-assign]
-    ingress.report(has_load=True)
-    ingress.report(has_load=True, done_s=3.0)
-    sent = ingress.table.add_run(ingress.table.executors[A], 1, 1000.0)
-    ingress.report(has_load=True, done_s=2.0)
-    ingress.report(has_load=True, done_s=1.0, received=[ingress._dispatcher.ingress << 32 | sent])
-    assert done == [(A, 997.0), (A, 999.0)]
+    assert len(ingress.statuses) == 3
 
 
 def test_after_a_restart_the_policy_gets_one_status_of_each_executor(ingress: Ingress) -> None:
     """The Policy may have noted something about the executor that the new Ingress does not know."""
-    ingress.learn_executors(([(Status(*A), 900.0)], {}), 1000.0)
+    ingress.handler.learn_executors(([(Status(*A), 900.0)], {}), 1000.0)
     for _ in range(2):
         ingress.report()
-    assert len(ingress.events.statuses) == 1
+    assert len(ingress.statuses) == 1
 
 
 def test_a_new_process_at_an_address_means_that_the_old_one_has_ended(ingress: Ingress) -> None:
     for process in (7, 7, 8):
         ingress.report(functions=["f"], process=process)
-    statuses = [event.status for event in ingress.events.statuses]
+    statuses = [event.status for event in ingress.statuses]
     assert [(status.running, status.process) for status in statuses] == [(True, 7), (False, 8), (True, 8)]
     assert ingress.ended == [A]
 
 
-def test_reconnections_are_noticed_in_statuses_without_other_changes(ingress: Ingress) -> None:
-    for reconnections in (0, 0, 5):
-        ingress.report(reconnections=reconnections)
-    assert ingress.cut == [(A, 5)]
-
-
-@pytest.mark.parametrize("is_original", [True, False])
 def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_function_runs(
-    ingress: Ingress, is_original: bool
+    ingress: Ingress,
 ) -> None:
-    now = 1000.0
-    ingress.report(now, has_load=not is_original)
-    while now < 1000.0 + CONFIG.scheduler.executor_timeout_s + 2 * HEARTBEAT_S:
-        now += HEARTBEAT_S
-        ingress.tick(now)
-    assert ingress.ended == ([] if is_original else [A])
-    ingress.tick(now + CONFIG.scheduler.silent_call_timeout_s)
+    ingress.report(now := 1000.0)
+    while now < 1002.0 + CONFIG.scheduler.executor_timeout_s:
+        now += 1.0
+        ingress.handler.tick(now)
+    assert ingress.ended == [] and not ingress.executors.statuses()
+    ingress.handler.tick(now + CONFIG.scheduler.silent_call_timeout_s)
     assert ingress.ended == [A]
 
 
 def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress) -> None:
-    ingress.report(has_load=True)
-    ingress.report(has_load=True, process=1, running=False)
-    ingress.report(has_load=True, process=1)
-    ingress.executors.died(A, True, 1000.5)
-    assert ingress.ended == [A] and ingress.table.executors[A].has_room
-    ingress.executors.died(A, True, 1010.0)
+    ingress.report(session=1, pid=100)
+    ingress.report(session=1, pid=101, process=1, running=False)
+    ingress.report(session=1, pid=101, process=1)
+    ingress.executors.died(A, True, 100, 1000.5)
+    assert ingress.ended == [A] and ingress.handler.table.executors[A].has_room
+    ingress.executors.died(A, True, 101, 1010.0)
     assert ingress.ended == [A, A]

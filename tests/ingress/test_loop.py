@@ -16,15 +16,18 @@ import pytest
 import zmq
 
 from ray_sched.config import Config
+from ray_sched.core.calls.effects import Write
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Status
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.loop import IngressLoop
+from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import WANTS_REASON
 from ray_sched.wire.sockets import HIGH_WATER_MARK
+from tests.core.group import error_of
 from tests.dags import dag
 from tests.waiting import WAIT_S, eventually
 
@@ -222,17 +225,19 @@ def test_invalid_pushed_messages_are_counted(ingress: Setting) -> None:
 
 @pytest.mark.parametrize("port", [ports.CALL_QUEUE, ports.CONTINUATION])
 def test_a_refusal_on_a_port_without_replies_becomes_the_calls_result(
-    port: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There is no Scheduler that could write it, which is logged."""
+    written: list[Write] = []
+    monkeypatch.setattr(ResultWriter, "write", lambda self, writes, fallbacks: written.extend(writes))
     with running(**{"executor.runtime_dir": str(tmp_path)}) as ingress:
         ingress.begin()
         without_name = cb.FunctionCall(response_key="k")
         continuation = cb.Continuation(name="unknown", id="i", call=cb.DagCall(output_key="k"))
         message = without_name if port == ports.CALL_QUEUE else continuation
         ingress.push(port, message.SerializeToString())
-        ingress.counted(f"dropped_port_{port}")
-        ingress.until(lambda: "calls=1 that may be lost" in caplog.text)
+        ingress.until(lambda: bool(written))
+        assert [write.key for write in written] == ["k"]
+        assert ("name its function" if port == ports.CALL_QUEUE else "no DAG") in error_of(written[0].content)
 
 
 # --- starts and restarts ---
@@ -256,7 +261,7 @@ def test_calls_are_refused_if_executors_and_dags_stay_unknown() -> None:
 
 def test_a_restarted_ingress_sends_the_calls_that_waited(tmp_path: Path) -> None:
     folder = {"executor.runtime_dir": str(tmp_path)}
-    file = tmp_path / f"{HOST}-waiting"
+    file = tmp_path / f"{HOST}-table"
     with running(**folder) as killed:
         killed.begin()
         for number in range(3):
@@ -306,7 +311,7 @@ def test_messages_for_an_executor_that_left_do_not_reach_its_successor(
         if reported_by == "its status":
             ingress.loop.executors.on_status(status, now)
         else:
-            ingress.loop.executors.died((HOST, 0), False, now)
+            ingress.loop.executors.died((HOST, 0), False, 0, now)
 
     ingress.in_loop(in_one_turn)
     ingress.until(lambda: not ingress.executors())

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.executing.requests import DagRequest, OriginalRequest
 from ray_sched.core.executing.run_queue import (
     AnswerPin,
-    CallArrived,
-    CallRequest,
     CountDropped,
     DepartArrived,
     DropDuplicate,
@@ -92,7 +91,7 @@ class ExecutorWorld:
         self._handle(TriggerArrived(trigger))
 
     def do_call(self, function: str, key: str) -> None:
-        self._handle(CallArrived(cb.FunctionCall(name=function, response_key=key), self._entry()))
+        self._handle(OriginalRequest.of_call(cb.FunctionCall(name=function, response_key=key), self._entry()))
 
     def do_depart(self) -> None:
         self._handle(DepartArrived())
@@ -139,12 +138,12 @@ class ExecutorWorld:
                 case LoadFunction(pin):
                     error = cb.FUNC_NOT_FOUND if pin.name in self._missing else cb.NO_CLOUDBURST_ERROR
                     self._handle(Loaded(pin, error))
-                case Run(function, requests, batched):
-                    self._running = work
+                case Run(requests, batched):
+                    self._running, function = work, requests[0].function
                     calls = [
-                        request.call.response_key
-                        if isinstance(request, CallRequest)
-                        else f"{request.id}({values_text(request.arguments)})"
+                        f"{request.id}({values_text(request.arguments().values)})"
+                        if isinstance(request, DagRequest)
+                        else request.id
                         for request in requests
                     ]
                     self._say(f"runs {function} for {' '.join(calls)}{' in one batch' if batched else ''}")

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.core.calls.destination import Destination
 from ray_sched.core.placement.executor import Address
 from ray_sched.serialization.values import CloudburstReference, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -88,10 +87,6 @@ def address(text: str) -> Address:
 
 def address_text(executor: Address) -> str:
     return f"{executor[0]}:{executor[1]}"
-
-
-def destination_text(to: Destination) -> str:
-    return to.address or f"key {to.key}{f' (causal, by {to.writer})' if to.causal else ''}"
 
 
 def dag(words: Words) -> cb.Dag:

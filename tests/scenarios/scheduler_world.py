@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
-from ray_sched.core.calls.call_messages import CALL, SCHEDULE
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.dispatch import Dispatched, Dispatcher
+from ray_sched.core.calls.effects import Sends
+from ray_sched.core.calls.original_messages import CALL, SCHEDULE, OriginalCall, split
+from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.pins.events import (
     Effect,
@@ -24,10 +24,9 @@ from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
-from ray_sched.core.stats.arrivals import Arrivals
-from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.checks import check_pins, check_table
+from tests.core.checks import check_calls, check_pins, check_table
+from tests.core.group import error_of
 from tests.core.tables import config_of
 from tests.scenarios.language import (
     Ids,
@@ -37,7 +36,6 @@ from tests.scenarios.language import (
     call_text,
     dag,
     dag_call,
-    destination_text,
     schedule_text,
     values,
 )
@@ -57,10 +55,8 @@ class SchedulerWorld:
         verb, *words = line.split()
         self._output: list[str] = []
         getattr(self, f"do_{verb.replace('-', '_')}")(*words)
-        while (found := self._dispatcher.next_waiting(self._now)) is not None:
-            _, dispatched = found
-            assert not isinstance(dispatched, RaySchedError), dispatched
-            self._send(dispatched)
+        self._flush(self._send)
+        check_calls(self._owner)
         check_pins(self.pinning)
         check_table(self._table)
         return [self._ids.shorten(text) for text in self._output]
@@ -81,9 +77,10 @@ class SchedulerWorld:
         self.dags: dict[str, tuple[cb.Dag, list[PinRequest]]] = {}
         self.plans: dict[str, Plan] = {}
         self._continuations: list[cb.Continuation] = []
-        self._arrivals = Arrivals()
-        self._table = ExecutorTable(config_of(policy, local=is_near))
-        self._dispatcher = Dispatcher(self._table, self.plans, load_policy(policy), self._rng, self._arrivals)
+        config = config_of(policy, local=is_near)
+        self._table = ExecutorTable(config)
+        self._owner = CallOwner(config, self._table, load_policy(policy), self._rng, 0, 0.0)
+        self._owner.dispatcher.plans = self.plans
         self.do_restart()
 
     # --- executors ---
@@ -229,46 +226,53 @@ class SchedulerWorld:
             source_hint=cb.STORAGE if locations else cb.CLIENT,
         )
         call.arguments.values.extend(values(",".join(given.plain)))
-        self._send(self._dispatcher.place(call, self._now))
+        self._submit(call, self._send)
 
     def do_call(self, *words: str) -> None:
-        self._call_dag(words, self._send)
+        self._submit(dag_call(words), self._send)
 
     def do_place(self, *words: str) -> None:
-        self._call_dag(words, self._say_places)
+        self._submit(dag_call(words), self._say_places)
 
-    def _call_dag(self, words: Iterable[str], show: Callable[[Dispatched], None]) -> None:
-        try:
-            dispatched = self._dispatcher.place_dag(dag_call([*words]), self._now, self._now)
-        except RaySchedError as error:
+    def _submit(self, call: OriginalCall, show: Callable[[Sends], None]) -> None:
+        header, arguments = split(call)
+        id = (
+            header.fields.result_key
+            if not header.is_dag and header.fields.result_key
+            else self._owner.new_id()
+        )
+        for _, error in self._owner.submit(header, [id], [arguments], self._now):
             self._say(f"refused: {error}")
-            return
-        show(dispatched)
-        self._keep_continuation(dispatched)
+        if any(each.id == id for each in self._owner.dispatcher.waiting):
+            self._say(f"{id} waits for an executor")
+        self._flush(show)
 
     def do_done(self, result: str) -> None:
         """The sink of the last call is done. Its executor sends the continuation that its schedule had."""
         continuation = self._continuations.pop()
         continuation.result = values(result)[0].SerializeToString(deterministic=True)
-        try:
-            dispatched = self._dispatcher.continue_dag(continuation, self._now, self._now)
-        except RaySchedError as error:
-            to = Destination.of_continuation(continuation)
-            self._say(f"{destination_text(to)} <- {error}")
-        else:
-            self._send(dispatched)
-            self._keep_continuation(dispatched)
+        self._owner.continue_dag(continuation, self._now)
 
-    def _keep_continuation(self, dispatched: Dispatched) -> None:
-        schedule = _schedules(dispatched)[0]
-        if schedule.continuation.name:
-            schedule.continuation.id = schedule.id
-            self._continuations.append(schedule.continuation)
+    def _flush(self, show: Callable[[Sends], None]) -> None:
+        self._owner.dispatcher.send_waiting(self._now)
+        effects = self._owner.effects
+        if effects.to_originals:
+            show(effects.to_originals)
+        for schedule in _schedules(effects.to_originals)[:1]:
+            if schedule.continuation.name:
+                schedule.continuation.id = schedule.id
+                self._continuations.append(schedule.continuation)
+        errors = [(to, error) for to, (error,) in effects.to_callers]
+        errors += [
+            (f"key {w.key}{f' (causal, by {w.writer})' if w.writer else ''}", w.content)
+            for w in effects.writes
+        ]
+        for to, error in errors:
+            self._say(f"{to} <- {error_of(error).removeprefix('ERROR: ')}")
+        effects.to_originals, effects.to_callers, effects.writes = [], [], []
 
-    def _send(self, dispatched: Dispatched) -> None:
-        if not dispatched[1]:
-            self._say(f"{dispatched[0]} waits for an executor")
-        for executor, kind, message in dispatched[1]:
+    def _send(self, sends: Sends) -> None:
+        for executor, kind, message in sends:
             if kind == CALL:
                 self._say(f"{executor.name} <- {call_text(cb.FunctionCall.FromString(message))}")
             elif kind == SCHEDULE:
@@ -278,16 +282,16 @@ class SchedulerWorld:
             else:
                 trigger = cb.DagTrigger.FromString(message)
                 self._say(f"{executor.name} <- trigger {trigger.target_function} from {trigger.source}")
-        for common in sorted({schedule_text(schedule) for schedule in _schedules(dispatched)}):
+        for common in sorted({schedule_text(schedule) for schedule in _schedules(sends)}):
             self._say(f"  each schedule: {common}")
 
-    def _say_places(self, dispatched: Dispatched) -> None:
-        places = _schedules(dispatched)[0].locations
+    def _say_places(self, sends: Sends) -> None:
+        places = _schedules(sends)[0].locations
         self._say(" ".join(f"{function}@{places[function]}" for function in sorted(places)))
 
     def do_statistics(self) -> None:
         """Show which calls were counted since the last time."""
-        batch = self._arrivals.take()
+        batch = self._owner.dispatcher.arrivals.take()
         if batch is not None:
             self._say(f"functions: {batch.functions}, seconds between calls of DAGs: {batch.dags}")
 
@@ -320,5 +324,5 @@ class SchedulerWorld:
         self._output.append(line)
 
 
-def _schedules(dispatched: Dispatched) -> list[cb.DagSchedule]:
-    return [cb.DagSchedule.FromString(message) for _, kind, message in dispatched[1] if kind == SCHEDULE]
+def _schedules(sends: Sends) -> list[cb.DagSchedule]:
+    return [cb.DagSchedule.FromString(message) for _, kind, message in sends if kind == SCHEDULE]

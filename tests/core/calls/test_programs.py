@@ -5,15 +5,12 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.calls.programs import (
-    CANCELS_S,
     GONE_S,
     ROUNDS_S,
     TCP_TIMEOUT_S,
-    CancelledCalls,
     Program,
     Programs,
     detached,
-    first_id,
     is_program,
     program_of,
 )
@@ -55,7 +52,6 @@ def test_the_id_of_a_call_names_its_program() -> None:
     assert is_program(ID)
     assert not is_program(f"{ID}-1")
     assert program_of(detached(f"{ID}-1")) == detached(ID) != ID
-    assert first_id(f"{ID}-1.2") == first_id(f"{ID}-1") == f"{ID}-1"
 
 
 def test_a_program_is_dead_half_a_minute_after_its_connection_was_closed(file: File) -> None:
@@ -121,16 +117,3 @@ def test_a_program_that_does_not_come_back_to_a_restarted_scheduler_is_dead_if_i
 def test_a_program_that_comes_back_to_a_restarted_scheduler_is_not_missing(file: File) -> None:
     reported(file)
     assert reported(file, 101.0).missing(1000.0) == []
-
-
-def test_the_present_calls_of_a_cancelled_program_are_cancelled() -> None:
-    cancelled = CancelledCalls()
-    assert not cancelled
-    cancelled.add(f"{ID}-1", 10.0)
-    assert cancelled.has(f"{ID}-1.1", 100.0)
-    assert not cancelled.has(f"{ID}-2", 0.0)
-    cancelled.add(ID, 10.0)
-    assert cancelled.has(f"{ID}-2", 0.0)
-    assert cancelled.has(f"{ID}-2", 9.9 + CANCELS_S)
-    assert not cancelled.has(f"{ID}-2", 10.0 + CANCELS_S)
-    assert not cancelled.has("key", 0.0)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from ray_sched.core.placement.availability import COUNT_MASK, ROOM_US
+from ray_sched.config import Config
+from ray_sched.core.placement.availability import LONG_US, ROOM_US
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.core.checks import check_table
 from tests.core.tables import A, B, free, status, table
 
@@ -115,11 +119,15 @@ def test_an_executor_whose_send_queue_is_full_is_overloaded_until_that_has_room(
 # --- executors that report their load ---
 
 
+def load(t: ExecutorTable, now: float, in_flight: int = 0, address: Address = A, **fields: Any) -> None:
+    t.on_load(address, ThreadStatus(running=True, **fields), in_flight, now)
+
+
 def reporting(*addresses: Address) -> ExecutorTable:
-    t = table()
+    t = ExecutorTable(Config(), places_calls=True)
     for address in addresses or (A,):
-        t.on_status(status(address), 0.0)
-        t.on_load(address, 0, 0, 0, 0.0)
+        t.on_status(status(address, takes_runs=True), 0.0)
+        load(t, 0.0, address=address)
     return t
 
 
@@ -131,11 +139,11 @@ def with_room(t: ExecutorTable) -> set[Address]:
 def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> None:
     t = reporting()
     assert with_room(t) == {A} and free(t) == set()
-    assert t.add_run(t.executors[A], ROOM_US, 1.0) == 1
+    t.add_runs(t.executors[A], 10 * ROOM_US, 1, 1.0)
     assert with_room(t) == set()
-    t.on_load(A, 1, 1, 0, 1.1)
+    load(t, 1.0, open=1)
     assert with_room(t) == set()
-    t.on_load(A, 1, 0, 0, 1.2)
+    load(t, 1.2)
     assert with_room(t) == {A}
 
 
@@ -143,47 +151,42 @@ def test_an_executor_has_room_for_short_runs_that_take_a_millisecond_together() 
     t = reporting()
     for _ in range(10):
         assert with_room(t) == {A}
-        t.add_run(t.executors[A], 100, 1.0)
+        t.add_runs(t.executors[A], 100, 1, 1.0)
     assert with_room(t) == set()
-    t.on_load(A, 7, 0, 0, 1.0)  # it has finished seven runs, and three are in flight
+    load(t, 1.0, in_flight=3)  # it has finished seven runs
     assert t.executors[A].left_us == 300
     assert with_room(t) == {A}
 
 
-def test_runs_from_other_schedulers_take_room() -> None:
+@pytest.mark.parametrize("fields", [{"open": 3}, {"is_late": True}])
+def test_runs_from_other_schedulers_and_late_functions_take_the_room(fields: dict[str, int]) -> None:
     t = reporting()
-    t.on_load(A, 0, 3, 0, 1.0)
+    load(t, 1.0, **fields)
     assert with_room(t) == set()
-    t.on_load(A, 0, 0, 0, 1.0)
-    assert with_room(t) == {A}
-
-
-def test_a_run_that_did_not_arrive_within_a_second_is_lost() -> None:
-    t = reporting()
-    t.add_run(t.executors[A], ROOM_US, 1.0)
-    t.on_load(A, 0, 0, 0, 1.5)
-    assert with_room(t) == set()
-    t.on_load(A, 0, 0, 0, 2.5)
-    assert with_room(t) == {A}
-
-
-def test_the_count_of_runs_wraps_around_after_32_bits() -> None:
-    t = reporting()
-    t.executors[A].sent = COUNT_MASK
-    assert t.add_run(t.executors[A], ROOM_US, 1.0) == 0
-    t.on_load(A, COUNT_MASK, 0, 0, 1.1)
-    assert with_room(t) == set()
-    t.on_load(A, 0, 0, 0, 1.1)
+    load(t, 1.0)
     assert with_room(t) == {A}
 
 
 def test_while_a_function_waits_for_a_nested_call_there_is_only_room_for_nested_calls() -> None:
     t = reporting()
-    t.on_load(A, 0, 0, 1, 1.0)
+    load(t, 1.0, least_depth=1)
     assert with_room(t) == set()
     assert [e.address for e in t.deep_room] == [A]
-    t.on_load(A, 0, 0, 0, 1.0)
+    load(t, 1.0)
     assert with_room(t) == {A} and not t.deep_room
+
+
+def test_the_first_run_on_a_new_executor_does_not_make_a_function_long() -> None:
+    t = reporting()
+    t.set_run_time("short", 2000)
+    load(
+        t,
+        1.0,
+        run_times=[
+            {"function": name, "microseconds": 500_000, "is_first": True} for name in ("short", "new")
+        ],
+    )
+    assert t.run_us == {"short": 2000, "new": 500_000}
 
 
 @pytest.mark.parametrize("how", ["remove", "died", "suspect"])
@@ -191,3 +194,55 @@ def test_an_executor_that_is_gone_or_unreachable_has_no_room(how: str) -> None:
     t = reporting(A, B)
     getattr(t, how)(A)
     assert with_room(t) == {B}
+
+
+# --- sending ahead ---
+
+
+def measure(t: ExecutorTable, round_trip_s: float) -> int:
+    """Let a run of 10 ms end after this round trip. Return the round trip that the table assumes, in us."""
+    t.add_runs(t.executors[A], 10_000, 1, 0.0)
+    load(t, 0.010 + round_trip_s, last_run_age_us=10_000)
+    return t.executors[A].round_trip_us
+
+
+def test_the_round_trip_falls_at_once_and_rises_slowly() -> None:
+    t = reporting()
+    measured = [measure(t, seconds) for seconds in (0.004, 0.002, 0.050, 0.002)]
+    assert measured == pytest.approx([4000, 2000, 2250, 2000], abs=2)
+
+
+def test_a_distant_executor_has_room_for_the_runs_of_a_round_trip() -> None:
+    t = reporting()
+    round_trip_us = measure(t, 0.002)
+    assert t.room_us(t.executors[A]) == ROOM_US + round_trip_us
+
+
+@pytest.mark.parametrize(
+    ("run_us", "waiting", "is_sent_ahead"), [(10_000, 2, True), (10_000, 1, False), (LONG_US, 2, False)]
+)
+def test_the_next_run_is_sent_so_that_it_arrives_just_before_the_end(
+    run_us: int, waiting: int, is_sent_ahead: bool
+) -> None:
+    t = reporting()
+    measure(t, 0.002)
+    t.add_runs(t.executors[A], run_us, 1, 1.0)
+    due = 1.0 + (run_us - ROOM_US) / 1e6  # both runs take equally long to get there
+    t.look_ahead(due - 0.0001, waiting)
+    assert with_room(t) == set()
+    t.look_ahead(due + 0.0001, waiting)
+    assert with_room(t) == ({A} if is_sent_ahead else set())
+
+
+def test_only_one_long_run_is_sent_ahead_and_the_next_one_after_a_status() -> None:
+    t = reporting()
+    measure(t, 0.002)
+    for now in 1.0, 1.009:
+        t.add_runs(t.executors[A], 10_000, 1, now)
+    t.look_ahead(1.0119, 100)
+    assert with_room(t) == set()
+    load(t, 1.012, open=1, last_run_age_us=1000)
+    t.look_ahead(1.0189, 100)
+    assert with_room(t) == set()
+    t.look_ahead(1.0191, 100)
+    assert with_room(t) == {A}

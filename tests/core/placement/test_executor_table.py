@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from ray_sched.core.placement.executor import Address, Executor, Status
 from ray_sched.core.placement.executor_table import OURS_GRACE_S, ExecutorTable
+from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.core.checks import check_table
 from tests.core.tables import A, B, free, holders, status, table
 
@@ -126,7 +127,7 @@ def test_the_first_status_of_a_new_process_reveals_the_end_of_the_last_one(first
     assert t.missed_end(status(A, process=8)) is None
     t.on_status(status(A, "f", process=first), 0.0)
     assert t.missed_end(status(A, process=first)) is None
-    assert t.missed_end(status(A, "f", process=8, reconnections=3)) == status(A, process=8, running=False)
+    assert t.missed_end(status(A, "f", process=8)) == status(A, process=8, running=False)
     assert t.missed_end(status(A, process=8, running=False)) is None, "this status is the end itself"
 
 
@@ -170,7 +171,7 @@ def call(t: ExecutorTable, address: Address, function: str, now: float) -> objec
     if executor is None:
         return None
     t.note_calls([executor])
-    return t.add_run(executor, 500, now) if executor.reports else t.book(executor)
+    return t.add_runs(executor, 500, 1, now) if executor.reports else t.book(executor)
 
 
 ACTS: tuple[Callable[[ExecutorTable, Address, str, float], object], ...] = (
@@ -182,7 +183,9 @@ ACTS: tuple[Callable[[ExecutorTable, Address, str, float], object], ...] = (
     lambda t, address, function, now: t.merge_locations([(function, address)], now),
     lambda t, address, function, now: t.suspect(address, full=function == "f"),
     lambda t, address, function, now: t.relieve(address),
-    lambda t, address, function, now: t.on_load(address, 0, int(now) % 3, 0, now),
+    lambda t, address, function, now: t.on_load(
+        address, ThreadStatus(running=True, open=int(now) % 3), 0, now
+    ),
     lambda t, address, function, now: (t.age(now), t.remove_silent(now)),
 )
 ADDRESSES, FUNCTIONS = st.sampled_from([A, B]), st.sampled_from("fg")
@@ -194,6 +197,7 @@ STATUSES = st.builds(
     running=st.sampled_from([True, True, True, False]),
     kind=st.sampled_from(["cpu", "gpu"]),
     process=st.sampled_from([0, 0, 1, 2]),
+    takes_runs=st.booleans(),
 )
 
 

@@ -9,8 +9,7 @@ import pytest
 
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.scaling import MAX_STARTING, SETTLE_S, Placed, Scaling, needed_by_calls
-from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.tables import Scheduler
+from tests.core.group import Group, header
 from tests.dags import dag
 
 IDLE_S = 60.0
@@ -19,15 +18,15 @@ IDLE_S = 60.0
 # --- what calls need ---
 
 
-def scheduler(**run_us: int) -> Scheduler:
-    found = Scheduler(dag("chain", "a->b"), dag("fork", "a->b->d", "a->c->d", gpu="c"))
+def scheduler(**run_us: int) -> Group:
+    found = Group(0, dag("fork", "a->b->d", "a->c->d", gpu="c"))
     for name, microseconds in run_us.items():
         found.table.set_run_time(name, microseconds)
     found.dispatcher.to_add.update(cpu="", gpu="")
     return found
 
 
-def needed(given: Scheduler, now: float = 1000.0) -> tuple[int, int]:
+def needed(given: Group, now: float = 1000.0) -> tuple[int, int]:
     found = needed_by_calls(given.dispatcher.waiting, given.table, given.plans, now)
     return found.get("cpu", 0), found.get("gpu", 0)
 
@@ -38,45 +37,45 @@ def needed(given: Scheduler, now: float = 1000.0) -> tuple[int, int]:
 )
 def test_calls_need_as_many_executors_as_they_can_use(calls: int, run_us: int, executors: int) -> None:
     group = scheduler(f=run_us)
-    for _ in range(calls):
-        group.dispatcher.place(cb.FunctionCall(name="f"), 1000.0)
+    group.submit(header(), *map(str, range(calls)))
     assert needed(group) == (executors, 0)
 
 
 def test_a_function_that_never_ran_counts_as_a_long_one() -> None:
     group = scheduler()
     for _ in range(3):
-        group.dispatcher.place(cb.FunctionCall(name="new"), 1000.0)
+        group.call("new")
     assert needed(group) == (3, 0)
 
 
 def test_functions_of_a_dag_that_can_run_side_by_side_need_an_executor_each() -> None:
     group = scheduler()
-    group.dispatcher.place_dag(cb.DagCall(name="chain"), 1000.0, 1000.0)
+    group.call("chain")
     assert needed(group) == (1, 0)
-    group.dispatcher.place_dag(cb.DagCall(name="fork"), 1000.0, 1000.0)
-    assert needed(group) == (2, 1)
+    group.join(0)
+    group.finish(0)
+    group.finish(*group.call("fork"))
+    assert needed(group) == (1, 1)
 
 
 def test_cancelled_calls_need_none() -> None:
     group = scheduler()
-    group.dispatcher.place(cb.FunctionCall(name="f", id="one", reply_to="tcp://10.0.0.9:1"), 1000.0)
+    group.call("f", id="one")
     assert needed(group) == (1, 0)
-    assert group.dispatcher.waiting.cancel("one")
+    assert group.cancel("one")
     assert needed(group) == (0, 0)
 
 
 def test_running_calls_keep_their_executors() -> None:
     group = scheduler(short=1000)
     for tid in range(4):
-        group.executor(tid)
-        group.table.on_load(("10.0.0.1", tid), 0, 0, 0, 990.0)
+        group.join(tid)
     assert needed(group) == (0, 0)
-    group.dispatcher.place(cb.FunctionCall(name="short"), 1000.0)
+    group.call("short")
     assert needed(group) == (1, 0)
     for _ in range(3):
-        group.dispatcher.place(cb.FunctionCall(name="long"), 1000.0)
-    group.dispatcher.place(cb.FunctionCall(name="long"), 1000.0)
+        group.call("long")
+    group.call("long")
     assert needed(group, 1010.0) == (5, 0), "the short call runs for 10 s by now"
 
 
@@ -167,21 +166,20 @@ def test_limits() -> None:
 
 def test_a_short_call_counts_as_a_long_one_while_it_runs_on() -> None:
     group = scheduler(f=100)
-    group.executor(0)
-    group.table.on_load(("10.0.0.1", 0), 0, 0, 0, 990.0)
-    group.dispatcher.place(cb.FunctionCall(name="f"), 1000.0)
+    group.join(0)
+    group.call("f")
     for _ in range(2):
-        group.table.on_load(("10.0.0.1", 0), 1, 1, 0, 1000.0)
+        group.report(0)
     group.table.set_run_time("g", LONG_US)
-    group.dispatcher.place(cb.FunctionCall(name="g"), 1002.0)
-    group.dispatcher.place(cb.FunctionCall(name="g"), 1002.0)
+    group.call("g")
+    group.call("g")
     assert needed(group, 1005.0)[0] >= 2
 
 
 def test_each_kind_is_needed_for_its_own_calls() -> None:
     group = scheduler()
     for kind in ("gpu", "", "gpu"):
-        group.dispatcher.place(cb.FunctionCall(name="new", kind=kind), 0.0)
+        group.call("new", kind=kind)
     assert needed(group) == (1, 2)
 
 

@@ -1,0 +1,63 @@
+"""Calls on original executors, which never report their ends."""
+
+from __future__ import annotations
+
+import pytest
+
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.handed_over import EXECUTOR_ENDED, INGRESS_ENDED, LAST_SENDS_S
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.group import CHAIN, Group, error_of
+
+
+@pytest.fixture
+def group() -> Group:
+    group = Group()
+    group.original(0, "a", "b")
+    group.original(1, "c")
+    return group
+
+
+def errors(group: Group) -> dict[str, str]:
+    group.flush()
+    return {to.key: error_of(error).removeprefix("ERROR: ") for to, error in group.effects.fallbacks}
+
+
+def test_callers_learn_where_the_result_will_be(group: Group) -> None:
+    group.call(CHAIN, "1", key="k")
+    group.call(CHAIN, "2", key="k")
+    assert group.answers == {id: [answer_forms.will_be_at(ONCE + "1")] for id in "12"}
+    schedules = [body for _, port, body in group.effects.to_originals if port == "schedule"]
+    assert [cb.DagSchedule.FromString(body).output_key for body in schedules] == [ONCE + "1"] * 3
+
+
+def test_a_call_gets_one_error_if_any_of_its_executors_ends(group: Group) -> None:
+    group.call(CHAIN, "1")
+    group.owner.handed_over.on_executor_ended(("10.0.0.1", 2), group.now)
+    assert errors(group) == {}
+    for tid in 1, 0:
+        group.owner.handed_over.on_executor_ended(("10.0.0.1", tid), group.now)
+    assert EXECUTOR_ENDED in errors(group)["1"]
+    assert (len(group.effects.fallbacks), group.calls) == (1, {})
+
+
+def test_a_call_is_forgotten_after_a_time_out_unless_its_executor_is_silent(group: Group) -> None:
+    group.call(CHAIN, "1")
+    end = group.now + group.config.scheduler.silent_call_timeout_s
+    group.owner.handed_over.expire(end - 1, lambda address: False)
+    group.owner.handed_over.expire(end, lambda address: address[1] == 1)
+    assert [*group.calls] == ["1"]
+    group.owner.handed_over.expire(end, lambda address: False)
+    assert (group.calls, errors(group)) == ({}, {})
+
+
+def test_after_a_restart_the_last_calls_and_continued_ones_get_an_error(group: Group) -> None:
+    group.call(CHAIN, "early")
+    group.call(CHAIN, "continued", continuation=cb.Continuation(name=CHAIN))
+    group.now += LAST_SENDS_S + 1
+    group.call(CHAIN, "last")
+    group.restart()
+    assert errors(group).keys() == {"continued", "last"} and INGRESS_ENDED in errors(group)["last"]
+    group.owner.handed_over.on_executor_ended(("10.0.0.1", 0), group.now)
+    assert EXECUTOR_ENDED in errors(group)["early"]

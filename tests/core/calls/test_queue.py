@@ -1,0 +1,102 @@
+"""Which waiting call is next."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import MAX_TAKEN_BYTES, WaitingCalls
+from tests.core.group import header
+
+
+class Waiting(WaitingCalls):
+    def __init__(self) -> None:
+        super().__init__()
+        self.queue = self.lanes["cpu"].any
+        self.calls: dict[str, Call] = {}
+
+    def put(self, ids: str, name: str = "f", *, first: bool = False, size: int = 1, **fields: Any) -> None:
+        calls = [Call(id, header(name, **fields), bytes(size), len(self.calls)) for id in ids.split()]
+        self.calls.update({call.id: call for call in calls})
+        self.add(self.queue, calls, first)
+
+    def batches(self, most: int = 1) -> list[str]:
+        """Take all calls."""
+        taken = []
+        while self.count:
+            taken.append(" ".join(call.id for call in self.take(self.queue, self.queue.first(), most)))
+        assert (self.bytes, self.number, self.queue.deepest, [*self]) == (0, {}, -1, [])
+        return taken
+
+
+@pytest.fixture
+def waiting() -> Waiting:
+    return Waiting()
+
+
+def test_clients_and_functions_take_turns(waiting: Waiting) -> None:
+    waiting.put("a0 a1 a2", client_id="a")
+    waiting.put("b0", client_id="b")
+    waiting.put("other", "g", client_id="a")
+    assert waiting.batches() == ["a0", "b0", "other", "a1", "a2"]
+
+
+def test_many_functions_give_a_client_no_more_turns(waiting: Waiting) -> None:
+    for number in range(100):
+        waiting.put(f"{number}", f"closure {number}", client_id="greedy")
+    waiting.put("other", client_id="other")
+    assert waiting.batches()[:3] == ["0", "other", "1"]
+
+
+def test_the_deepest_calls_come_first_whatever_their_priority(waiting: Waiting) -> None:
+    waiting.put("outer", priority=9)
+    waiting.put("innermost", depth=2, priority=-9)
+    waiting.put("inner", depth=1)
+    assert waiting.batches() == ["innermost", "inner", "outer"]
+
+
+def test_higher_priorities_come_first_but_every_eighth_call_has_a_lower_one(waiting: Waiting) -> None:
+    for number in range(100):
+        waiting.put(f"{number}", priority=5 if number >= 10 else -number)
+    numbers = [*map(int, waiting.batches())]
+    assert numbers[:7] == [10, 11, 12, 13, 14, 15, 16]
+    assert numbers[7] == 0, "the oldest call with a lower priority"
+    assert numbers.index(9) < 90 and sorted(numbers) == list(range(100))
+
+
+def test_a_batch_has_calls_with_one_header_that_follow_each_other(waiting: Waiting) -> None:
+    waiting.put("1 2")
+    waiting.put("3 4")
+    waiting.put("5", retries=1)
+    waiting.put("6")
+    assert waiting.batches(3) == ["1 2 3", "4", "5", "6"]
+
+
+def test_a_batch_is_one_turn(waiting: Waiting) -> None:
+    waiting.put("a0 a1 a2", client_id="a")
+    waiting.put("b0 b1 b2", client_id="b")
+    assert waiting.batches(2) == ["a0 a1", "b0 b1", "a2", "b2"]
+
+
+def test_large_arguments_end_a_batch(waiting: Waiting) -> None:
+    waiting.put("1 2 3", size=MAX_TAKEN_BYTES // 2)
+    assert waiting.batches(100) == ["1 2", "3"]
+
+
+def test_calls_that_come_back_are_first_in_their_order(waiting: Waiting) -> None:
+    waiting.put("3")
+    waiting.put("1 2", first=True)
+    assert waiting.batches() == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("removed", "123")
+@pytest.mark.parametrize("most", [1, 3])
+def test_a_removed_call_is_not_taken(waiting: Waiting, removed: str, most: int) -> None:
+    waiting.put("1 2 3")
+    for _ in range(2):
+        waiting.remove(waiting.calls[removed])
+    others = [id for id in "123" if id != removed]
+    assert (waiting.count, waiting.bytes, [call.id for call in waiting]) == (2, 2, others)
+    assert " ".join(waiting.batches(most)).split() == others
