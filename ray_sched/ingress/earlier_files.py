@@ -28,8 +28,6 @@ def take_over(files: dict[str, Path], owner: CallOwner, now: float) -> None:
     for number, _, is_dag, _, key, body, *_ in _records(files[WAITING]):
         call = cb.DagCall.FromString(body) if is_dag else cb.FunctionCall.FromString(body)
         id = call.id or (f"{key}.{number}" if key in seen else key)  # calls may share the key of a result
-            f"{id}.{number}" if id in seen else id
-        )  # the key for the result, which calls may share
         seen.add(id)
         if id not in owner.table.calls:
             header, arguments = split(call, body)

@@ -29,9 +29,20 @@ LEGAL = {
 
 def rows(table: CallTable) -> list[tuple[Any, ...]]:
     return [
-        (c.id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, [*c.history()][:1])
+        (
+            c.id,
+            c.header.raw,
+            c.arguments,
+            c.came_at,
+            c.state,
+            c.detail,
+            c.value,
+            c.failures,
+            c.marks,
+            [*c.history()][:1],
+        )
         for c in table.calls.values()
-    ]  # fmt: skip
+    ]
 
 
 def restored(records: Iterable[Any]) -> CallTable:
