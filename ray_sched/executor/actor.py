@@ -30,8 +30,8 @@ logger = logging.getLogger(__name__)
 class ExecutorActor:
     """Executor thread `tid` on `ip`, by default on the address of its node.
 
-    If its process ends, Ray restarts it. Then it has no functions, and answers unfinished calls with an
-    error. Raises PortTakenError or ConfigError if it cannot start.
+    If its process ends, Ray restarts it. Then it has no functions, and reports what became of the
+    unfinished calls. Raises PortTakenError or ConfigError if it cannot start.
     """
 
     CONCURRENCY_GROUPS: Final = {"watch": 16}

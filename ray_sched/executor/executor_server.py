@@ -3,7 +3,7 @@
 | module | content |
 | --- | --- |
 | `parts` | creates what the threads share |
-| `run_thread` | receives calls, runs functions, and sends results |
+| `run_thread` | receives calls, runs functions, and reports their outcomes |
 | `io_thread` | does what must not wait for functions |
 | `running` | what runs while a function waits for another call |
 | `time_limits` | how functions are stopped |
@@ -144,8 +144,8 @@ class ExecutorServer:
         self._parts.receiver.wake()
 
     def stop(self, timeout_s: float = 3.0) -> None:
-        """Tell the schedulers, close the ports, end the threads, and answer unfinished calls with an error.
-        May be called again.
+        """Tell the schedulers, close the ports, and end the threads. Runs that have not started are returned,
+        and other unfinished calls get an error. May be called again.
 
         A function that runs for longer than `timeout_s` keeps its thread until it returns.
         """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.executor.bench import Bench, both_ways
 from tests.waiting import eventually
@@ -50,3 +52,15 @@ def test_messages_that_a_call_did_not_take_are_not_the_next_ones(bench: Bench) -
     bench.call("send", [bench.ip, 1], tid=0)
     assert bench.result(left) is None
     assert bench.result(bench.call("receive", tid=1)) == []
+
+
+def test_the_next_call_of_a_batch_does_not_get_them_either(bench: Bench) -> None:
+    def leave_one(library):  # type: ignore[no-untyped-def]
+        found = len(library._inbox)
+        library._inbox.append(b"not taken")
+        return found
+
+    bench.register("leave_one", leave_one)
+    bench.start()
+    runs = bench.ingress.send(pb.CallHeader(name="leave_one"), [cb.Arguments()] * 200)
+    assert {*map(bench.ingress.result, runs)} == {0}

@@ -1,4 +1,4 @@
-"""Sends what functions print and log to their callers, and keeps it for `ray-sched logs`.
+"""Sends what functions print and log to the Ingress for their callers, and keeps it for `ray-sched logs`.
 
 Each line is sent at once, because the process may end right after it.
 """

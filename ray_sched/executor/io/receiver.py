@@ -84,7 +84,6 @@ class Receiver:
         self._max_name_bytes = max_name_bytes
         self._begin = begin
         self._on_typed = on_typed
-        self._inbox = inbox
         self._emit = emit
         self._warnings = RateLimitedWarnings(logger)
         self._receiving = threading.Lock()

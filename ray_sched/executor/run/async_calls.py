@@ -43,7 +43,7 @@ class AsyncCall:
     state: ProcessState
     began: float
     finish: Callable[[Any], None] | None
-    """Sends the result, or a `Failed`. None when that is done."""
+    """Takes the result, or a `Failed`. None when that is done."""
     task: asyncio.Task[Any] | None = None
     stopped_at: float = math.inf
 

@@ -1,4 +1,4 @@
-"""The run thread of an executor: it receives messages, runs functions, and sends their results.
+"""The run thread of an executor: it receives messages, runs functions, and reports their outcomes.
 
 One thread does all this, because handing a call over to another thread takes longer than most functions.
 While a function runs, the I/O thread receives instead. While a function waits for another call, a further
@@ -332,6 +332,7 @@ class RunThread:
                 or running.all
                 or load.async_depth
                 or self._events
+                or parts.inbox
                 or parts.argument_reader.has_used
             ):
                 return True
