@@ -187,6 +187,10 @@ class CallRequests:
         self._counts[counter] += 1
         for _, error in owner.submit(header, [id], [arguments], now, turn):
             raise error
+        if not header.reply_to and (made := owner.table.calls.get(id)) is not None and made.state == DONE:
+            kind, reason = made.detail
+            if kind == pb.Outcome.NOT_RUN:  # its executor would misread the arguments
+                raise BadMessageError(reason)
         holder = owner.results.keys.holder(header) if header.key else None
         return header.fields.result_key or (header.key_of(holder.id) if holder else id)
 
