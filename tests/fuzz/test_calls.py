@@ -112,8 +112,9 @@ class Fuzzed:
         )
         fields |= self._fields(
             0.03, is_dag=(True, False), name=("", "none"), depth=(1, 2**32 - 1), consistency=(1, 77),
-            caller=IDS, response_address=(ADDRESS, "no address"), has_replaced_files=(True,), step=(pb.Step(),),
-            arguments_hash=BODIES, fingerprint=IDS, locations=([NOWHERE],), options=({"kind": "gpu"}, {"kind": "x"}),
+            caller=IDS, response_address=(ADDRESS, "no address"), has_replaced_files=(True,),
+            step=(pb.Step(),), arguments_hash=BODIES, fingerprint=IDS, locations=([NOWHERE],),
+            options=({"kind": "gpu"}, {"kind": "x"}),
         )  # fmt: skip
         return pb.CallHeader(**fields).SerializeToString()
 
@@ -177,14 +178,18 @@ class Fuzzed:
         choices = {"run": runs, "kind": (*range(8), 77), "value": BODIES}
         report = pb.Report(
             runs=self._some(runs, 2), values=self._some(BODIES), missed=self._some(runs),
-            outcomes=[self._fields(0.9, **choices) | self._fields(0.2, stored=BODIES, lattice_type=(1, 77)) for _ in range(self.random.randrange(3))],
+            outcomes=[
+                self._fields(0.9, **choices) | self._fields(0.2, stored=BODIES, lattice_type=(1, 77))
+                for _ in range(self.random.randrange(3))
+            ],
             progress=[{"run": run, "progress": self._fields(item=BODIES)} for run in self._some(runs, 1)],
             **self._fields(0.02, number=NUMBERS),
         )  # fmt: skip
         small = NUMBERS[:4]
         fields = self._fields(
-            0.03, session=(0, 8), pid=small, last_run=NUMBERS, last_run_age_us=small, open=small, least_depth=small,
-            is_late=(True,), oldest_report=NUMBERS, wants_receipt=(True,), running=(False,), process=small,
+            0.03, session=(0, 8), pid=small, last_run=NUMBERS, last_run_age_us=small, open=small,
+            least_depth=small, is_late=(True,), oldest_report=NUMBERS, wants_receipt=(True,),
+            running=(False,), process=small,
             functions=(["f", "g", "h"],), busy=(float("nan"), -1.0), type=(internal.GPU,),
         )  # fmt: skip
         fields |= self._fields(0.3, run_times=[[{"function": "f", "microseconds": each}] for each in small])
@@ -252,8 +257,8 @@ def _content(call: Call) -> tuple[Any, ...]:
 
 
 ACTIONS: Final = {
-    Fuzzed.submit: 8, Fuzzed.report: 12, Fuzzed.cancel: 2, Fuzzed.credit: 1, Fuzzed.confirm: 2, Fuzzed.look_up: 2,
-    Fuzzed.continue_dag: 1, Fuzzed.store: 3, Fuzzed.wait: 2, Fuzzed.restart: 0.5,
+    Fuzzed.submit: 8, Fuzzed.report: 12, Fuzzed.cancel: 2, Fuzzed.credit: 1, Fuzzed.confirm: 2,
+    Fuzzed.look_up: 2, Fuzzed.continue_dag: 1, Fuzzed.store: 3, Fuzzed.wait: 2, Fuzzed.restart: 0.5,
 }  # fmt: skip
 
 
@@ -270,3 +275,20 @@ def test_no_message_about_calls_costs_more_than_itself(caplog: pytest.LogCapture
             except BaseException:
                 print(f"FUZZ_SEED={seed}")
                 raise
+
+
+def test_a_key_stays_with_a_call_that_is_continued(tmp_path: Path) -> None:
+    """The fuzzing has found this, but rarely does."""
+    then = cb.Continuation(name="tree", call=cb.DagCall(output_key="end"))
+    call = cb.DagCall(name="chain", once="key", continuation=then)
+    with closing(Fuzzed(tmp_path, 1)) as fuzzed:
+        fuzzed._status(0)
+        fuzzed._request(fuzzed.handler.requests.on_dag_call, call)
+        (first,) = fuzzed.owner.table.calls.values()
+        fuzzed._status(0, [pb.Report(runs=[first.value], values=[dumps(1)])])
+        assert first.header.name == "tree"
+        fuzzed.flush_and_check()
+        fuzzed.restart()
+        fuzzed._request(fuzzed.handler.requests.on_dag_call, call)
+        assert [id for id, each in fuzzed.owner.table.calls.items() if not each.header.is_step] == [first.id]
+        fuzzed.end_all_calls()
