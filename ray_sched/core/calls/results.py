@@ -103,6 +103,8 @@ class Results:
             self._answer(call.header, [call], [answer], now)
         if not error and call.header.key:
             self._table.transition([call], STORE, now, call.detail, [stored])
+        elif not error and call.header.to.key and call.holds > 1:  # a restart must not undo later writes
+            self._table.transition([call], STORE, now, call.detail, [call.answer])
         self.release([call], now)
 
     def release(self, calls: Sequence[Call], now: float) -> None:

@@ -30,7 +30,7 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     CANCEL: {SENT: SENT},  # it stays there until its executor has stopped it
     STREAM: {SENT: SENT},  # its caller has got an item
     END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
-    STORE: {DONE: DONE},  # from now on only the store has the result
+    STORE: {DONE: DONE},  # the store has the result; with a key, only the store
     FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
 }
 """By event: the states in which it may happen, and the state that follows."""
