@@ -268,6 +268,16 @@ class CallHandler:
 
     # --- requests ---
 
+    def on_program(self, id: str, address: str, name: str, connection: int, now: float) -> None:
+        """A program reports that it runs, perhaps after it was taken for dead."""
+        self.programs.reported(id, address, name, connection, now)
+        self.owner.results.callers.admit(id)
+
+    def on_goodbye(self, id: str, now: float) -> None:
+        """A program ends normally."""
+        self.programs.said_goodbye(id)
+        self.owner.results.callers.depart(id[: self._config.constants.max_name_bytes], now)
+
     def answer(self, peer: Peer, reply: Reply) -> None:
         """Send a reply that took longer."""
         if reply.reason:

@@ -317,11 +317,9 @@ class IngressLoop:
         if body.startswith(PROGRAM):
             self._on_connections_closed(self._connections.events, now)  # the number may be in use again
             id, address, name = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
-            self.calls.programs.reported(id, address, name, self._connections.latest, now)
+            self.calls.on_program(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
-            id = parse_text("program", body).removeprefix(GOODBYE.decode())
-            self.calls.programs.said_goodbye(id)
-            self.calls.owner.results.callers.depart(id[: self._config.constants.max_name_bytes], now)
+            self.calls.on_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()), now)
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self.calls.table.executors.values()

@@ -131,6 +131,10 @@ class Callers:
         if (stream := self._streams.get(caller)) is not None:
             self._close(stream, now)
 
+    def admit(self, caller: str) -> None:
+        """Undo `depart`: the client was only out of reach."""
+        self._departed.pop(caller, None)
+
     def expire(self, now: float) -> None:
         """End the streams of silent clients."""
         for stream in [each for each in self._streams.values() if now - each.heard_at >= CROWDED_S]:
