@@ -2,7 +2,8 @@
 
 Calls wait in `queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one header
 that follow each other go together, as many as fit. A DAG whose functions only original executors hold goes to
-these at once.
+these at once. A call whose attempt has failed here stays with our executors: after an original one its client
+would count the attempts anew.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class Dispatcher:
             is_for_ours = runs_on_ours(self._executors, plan) or (
                 again and not is_held_by_originals(self._executors, plan)
             )
-            if not is_for_ours and self._hand_over_dag(plan, call, now):
+            if not (is_for_ours or call.failures) and self._hand_over_dag(plan, call, now):
                 return
             if not plan.is_chain:
                 for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
@@ -143,7 +144,8 @@ class Dispatcher:
             kind, run_us = self._kind_of(header), self._executors.run_us.get(header.name, LONG_US)
             if kind not in self._known_kinds:
                 raise BadMessageError(kinds.unknown(kind, self._known_kinds))
-            queue = self.waiting.lanes[kind].ours if header.is_step else self.waiting.lanes[kind].any
+            lane = self.waiting.lanes[kind]
+            queue = lane.ours if header.is_step or call.failures else lane.any
             may_refuse = (
                 is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
             )

@@ -481,7 +481,7 @@ class CallOwner:
         """An attempt has ended with an error. Repeat the call, or end it."""
         header = call.header
         if kind == pb.Outcome.MAY_RETRY and not header.is_step:
-            if call.failures < header.options.retries and not call.marks:
+            if call.failures + header.fields.repetition < header.options.retries and not call.marks:
                 self._hold(call, RETRY, (PAUSE, now + pause_s(call.failures + 1, self._rng), error), now)
                 return
             kind = pb.Outcome.FAILED
