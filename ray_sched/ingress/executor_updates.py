@@ -73,6 +73,8 @@ class ExecutorUpdates:
         address, kind, is_ours = (message.ip, message.tid), kinds.of_status(message), bool(message.session)
         if not is_ours and len(body) > self._config.constants.max_control_bytes:
             raise BadMessageError(f"a status of {len(body)} bytes")
+        if is_ours and self._owner.sessions.is_outdated(address, message):
+            return
         running = message.running or message.serves_ours
         if self._table.on_unchanged_status(
             address, message.functions, message.utilization, running, kind, message.process, now, is_ours

@@ -58,7 +58,8 @@ class ExecutorSession:
         """The same, of those that the executor has received."""
         self.reports = Incoming()
         self.confirmed = 0
-        self.pid = 0
+        self.pid = self.oldest_report = 0
+        """As in its latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
         self.gone_at = math.inf
         """Set while a successor is awaited."""
@@ -75,6 +76,12 @@ class Sessions:
         self.unix_offset_s = unix_offset_s
         self._checked_at = math.inf
 
+    def is_outdated(self, address: Address, status: internal.ThreadStatus) -> bool:
+        """Return whether a status comes late from a process that has a successor. Its reports have lower
+        numbers."""
+        session = self.by_address.get(address)
+        return session is not None and status.oldest_report < session.oldest_report
+
     def on_status(
         self, address: Address, status: internal.ThreadStatus, now: float
     ) -> tuple[ExecutorSession, list[Call]]:
@@ -88,7 +95,7 @@ class Sessions:
             if session.sent < status.last_run < MAX_NUMBER:  # the clock was set back
                 session.sent = status.last_run + NUMBERS_PER_S
             self.send_heartbeat(session)
-        session.received = status.last_run
+        session.received, session.oldest_report = status.last_run, status.oldest_report
         session.reported_at = session.alive_at = now
         return session, lost
 
