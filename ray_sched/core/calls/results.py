@@ -75,9 +75,9 @@ class Results:
         if header.to.reply_to or self._watchers:
             answer = answer_forms.will_be_at(header.key_of(call.id))
             if header.to.reply_to:
-                self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now)
+                self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now, [call])
             for to, name in self._watchers.pop(call, ()):
-                self.callers.answer(to, [name], [answer], now)
+                self.callers.answer(to, [name], [answer], now, [call])
 
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
         """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
@@ -85,7 +85,8 @@ class Results:
         if call.state == DONE and call not in self._unwritten:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])
         elif call.state == SENT and not call.detail[1]:
-            self.callers.answer(to, [name], [answer_forms.will_be_at(call.header.key_of(call.id))], now)
+            answer = answer_forms.will_be_at(call.header.key_of(call.id))
+            self.callers.answer(to, [name], [answer], now, [call])
         elif not is_own:
             self._watchers.setdefault(call, {})[to, name] = None
 
