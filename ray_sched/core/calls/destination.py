@@ -63,7 +63,7 @@ class Destination(NamedTuple):
             return self
         last = _last_call(continuation)
         if last.reply_to:
-            return self._replace(address="", key=last.output_key or self.call_id, reply_to=last.reply_to)
+            return self._replace(address="", key=last.output_key or self.key, reply_to=last.reply_to)
         if last.response_address:
             return self._replace(address=last.response_address)
         if last.output_key:
