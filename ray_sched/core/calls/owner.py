@@ -253,8 +253,8 @@ class CallOwner:
         if state == DONE or (state == SENT and scope == pb.Cancellation.WAITING):
             return False
         if call.state == SENT:
-            self.results.release(self.results.keys.remove(call), now)
-            if (session := self._session_of(call)) is not None:
+            if (session := self._session_of(call)) is not None:  # original executors cannot stop a call
+                self.results.release(self.results.keys.remove(call), now)
                 self.table.transition([call], CANCEL, now, scope)
                 self.sessions.cancel(session, call.value, scope)
             return False
