@@ -64,6 +64,7 @@ class HandedOver:
 
     def restore(self, calls: Sequence[Call], now: float) -> None:
         """Go on with the calls that an earlier process has handed over."""
+        self._results.keep(calls, now)
         for call in sorted(calls, key=lambda call: call.events[1]):
             self.add(call, min(now, call.events[1]))
         last = max(self._calls.values(), default=0.0)

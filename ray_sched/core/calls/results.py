@@ -125,9 +125,14 @@ class Results:
             while held and held[0][0] <= now:
                 self.release(held.popleft()[1], now)
 
+    def keep(self, calls: Sequence[Call], now: float) -> None:
+        """Hold calls for clients that look them up after a restart."""
+        if calls:
+            self._hold(self._restored, calls, now + RESTORED_S)
+
     def restore(self, calls: list[Call], now: float) -> None:
         """Go on with the calls that an earlier process has ended."""
-        self._hold(self._restored, calls, now + RESTORED_S)
+        self.keep(calls, now)
         for call in calls:
             header = call.header
             if call.events[2] == STORE:
