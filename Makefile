@@ -8,7 +8,7 @@
 #   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
 #   make prepare       install what all these tests need, for example at the same time as make check
 #   make test-latest   run the tests with the newest releases, whatever pyproject.toml allows
-#   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=100 groups from SEED=1 on
+#   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups from SEED=1 on
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
 #   make soak          create, call and delete for SECONDS=300, and look for leaks
 #   make bench         run the benchmarks
@@ -122,7 +122,7 @@ test-latest: | $(LATEST_VENV)/bin/python
 
 faults: export SECONDS ?= 120
 faults: export SEED ?= 1
-faults: export SEEDS ?= 100
+faults: export SEEDS ?= 1000
 faults: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest tests/faults tests/guarantees --log-cli-level=INFO $(ARGS)
 

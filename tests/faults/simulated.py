@@ -1,452 +1,316 @@
-"""A group in simulated time, with the real code of the Ingress and the executors, and their real files.
+"""Checks the guarantees of calls in simulated time, on the real code of the Ingress, executors and clients.
 
-Processes are killed, and messages are late or lost, as a seed decides. Sockets, functions and the key-value
-store are simulated.
+A seed chooses a small group, calls with any options, and faults. When the faults are over, all calls have to
+end, and nothing of them may remain. `require` names each rule where it is checked.
+
+    python -m tests.faults.simulated FIRST_SEED SEEDS
 """
 
 from __future__ import annotations
 
-import itertools
-import random
-from collections import Counter, deque
-from collections.abc import Callable
-from functools import partial
-from pathlib import Path
-from typing import Any
+import contextlib
+import logging
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+from unittest import mock
 
-from ray_sched.core.calls.lost_calls import Check, OpenCallReports, judge
-from ray_sched.core.calls.waiting_calls import WaitingCall
-from ray_sched.ingress.call_log import CallLog
-
+from ray_sched.client.calls import answer_stream, in_flight, stored_results
+from ray_sched.client.options import Options
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.programs import Program
-from ray_sched.core.catalog.updates import Update
-from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.run_queue import (
-    CallArrived,
-    DagRequest,
-    DropDuplicate,
-    Event,
-    ExecutorQueue,
-    Fail,
-    Finished,
-    Run,
-    ScheduleArrived,
-    Tick,
-    TriggerArrived,
-)
-from ray_sched.errors import RaySchedError
-from ray_sched.ingress.handler import CallHandler, Files
-from ray_sched.ingress.request_ports import Counts
-from ray_sched.journal.record_file import PendingRecords
-from ray_sched.sim.clock import Clock
-from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2
-from ray_sched.wire.codec import Reply
-from tests.dags import dag
+from ray_sched.core.calls import call as call_module
+from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, SENT, STEPS
+from ray_sched.core.calls.callers import KEPT_S
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.programs import GONE_S
+from ray_sched.core.policies import load_policy
+from ray_sched.ingress import earlier_files, handler
+from ray_sched.wire import calls_pb2 as pb
+from tests.faults.simulated_executors import Executor, OriginalExecutor
+from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
+from tests.faults.simulated_world import DAGS, Work, World, require
 
-Act = Callable[[], object]
-
-EXECUTORS = 4
-FAULTY_S = 30.0
-SETTLE_S = 120.0
-"""Longer than all time-outs."""
-CALLS_PER_S = 60.0
-RUN_S = 0.05
-DELAY_S = 0.002
-"""Mean time that a message takes."""
-LATE, LATE_S = 0.02, 1.0
-"""The share of late messages, and how late they may be. Later messages to the same socket wait behind
-them."""
-CUT = 0.005
-"""The share of messages that are lost because their connection is cut."""
-DOWN_S = (0.1, 4.0)
-"""The shortest and longest time until a process is restarted."""
-HEARTBEAT_S = 0.5
-
-CONFIG = Config().replace(
-    **{"scheduler.executor_timeout_s": 12.0, "constants.call_log_bytes": 1 << 20, "policy.seed": 1}
-)
-STATES = (
-    "an executor died with calls queued",
-    "an executor died while a function ran",
-    "an executor died within a chain",
-    "the report of a completion was lost",
-    "a call was lost on its way",
-    "the Ingress was restarted with calls that waited",
-    "a call came before the Ingress knew its executors",
-    "the Ingress and an executor were down at once",
-    "calls waited while no executor was there",
-)
-"""Rare states. The seeds of a run together have to reach all of them."""
+CALLS: Final = 8
+FAULTY_S: Final = 2.0
+"""Calls and faults begin within this time."""
+SETTLE_S: Final = 150.0
+"""Longer than the time-outs of all faults together."""
+_SETTINGS: Final = {"scheduler.executor_timeout_s": 3.0, "scheduler.silent_call_timeout_s": 15.0}
+CONFIG: Final = Config().replace(**_SETTINGS)
+SMALL_QUEUE: Final = CONFIG.replace(**{"scheduler.max_waiting_calls": 2})
+PATIENT: Final = CONFIG.replace(**{"scheduler.executor_timeout_s": 12.0})
+"""Here Ray's verdict comes long before the time-out."""
+ERRORS: Final = ["KeyError", "ValueError"] * 3 + ["crash"]
+POLICY: Final = load_policy(CONFIG.policy)
+"""Loading it takes as long as a seed. It has no state."""
 
 
-DAGS = (dag("one", "f"), dag("chain", "f->g->h"), dag("fork", "f->g", "f->h"))
+class Simulation:
+    """`kill_at` is a record of the journal at which the Ingress is killed, and whether it is written."""
 
+    def __init__(self, seed: int, kill_at: tuple[int, bool] | None = None) -> None:
+        self.world = world = World(seed)
+        self.rng = rng = world.rng
+        self.ingress = Ingress(world, rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE]))
+        self.executors = [Executor(world, number, rng.random() < 0.5) for number in range(rng.randint(1, 3))]
+        self.originals = [OriginalExecutor(world, 9)] if rng.random() < 0.25 else []
+        self.programs = [Program(world, number) for number in (1, 2)]
+        self.original_program = OriginalProgram(world)
+        self._last_planned = world.now + FAULTY_S
+        self._kill_at = kill_at
 
-class World(Clock):
-    def __init__(self, seed: int, folder: Path) -> None:
-        super().__init__(1000.0)
-        self.rng = random.Random(seed)
-        self.faulty = False
-        self.states: Counter[str] = Counter()
-        self.results: dict[str, str] = {}
-        """`result` or `error`, by the key or id of the call."""
-        self.ran: Counter[tuple[str, str]] = Counter()
-        """How often each function of each call has started."""
-        self._ways: dict[object, float] = {}
-        self.executors = [Executor(self, tid, folder) for tid in range(EXECUTORS)]
-        self.ingress = Ingress(self, folder)
+    def run(self) -> None:
+        """Raises ViolationError."""
+        world, rng = self.world, self.rng
+        with self._simulated_modules():
+            for process in (self.ingress, *self.executors, *self.originals):
+                process.start()
+            while len(world.works) < CALLS:
+                self._plan_calls()
+            for _ in range(rng.randint(1, 5)):
+                self._plan_fault(world.now + rng.random() * FAULTY_S)
+            self.ingress.journal.kills.update([self._kill_at] if self._kill_at else [])
+            world.fault_rate = rng.choice([0.0, 0.02, 0.08])
+            world.run(world.now + 2 * FAULTY_S)
+            world.fault_rate = 0.0
+            world.run(self._last_planned)
+            self._settle()
+            self._check_store()
+            self._check_leaks()
 
-    def wait(self, seconds: float) -> None:
-        self.run(self.now + seconds)
+    @contextlib.contextmanager
+    def _simulated_modules(self) -> Iterator[None]:
+        call_module._cached_header.cache_clear()  # batches depend on it, and so would a seed's course
+        with contextlib.ExitStack() as patches:
+            for module, name, stand_in in (
+                *((each, "time", self.world) for each in (handler, in_flight, answer_stream, stored_results)),
+                (in_flight, "random", self.rng),
+                (in_flight, "without_files", self.programs[0].without_files),
+                (handler, "load_policy", lambda settings: POLICY),
+                (earlier_files, "take_over", lambda files, owner, now: None),
+            ):
+                patches.enter_context(mock.patch.object(module, name, stand_in))
+            logging.disable(logging.WARNING)
+            patches.callback(logging.disable, logging.NOTSET)
+            yield
 
-    def arrives(self, way: object) -> float:
-        """Return the seconds until a message arrives. Messages with the same `way` stay in order."""
-        delay_s = self.rng.expovariate(1 / DELAY_S)
-        if self.faulty and self.rng.random() < LATE:
-            delay_s += self.rng.random() * LATE_S
-        at = self._ways[way] = max(self.now + delay_s, self._ways.get(way, 0.0))
-        return at - self.now
+    # --- calls ---
 
-    def is_cut(self) -> bool:
-        return self.faulty and self.rng.random() < CUT
+    def _plan_calls(self) -> None:
+        """Plan a call, or several with the same header, and what programs do with them later."""
+        rng, is_original = self.rng, self.rng.random() < 0.15
+        program, other = rng.sample(self.programs, 2)
+        at_s, first = rng.random() * FAULTY_S, self._new_work(is_original)
+        works = [first]
+        while not (first.options.key or first.result_key) and rng.random() < 0.3:
+            works.append(self._new_work(is_original, like=first))
+        for work in works:
+            if is_original:
+                self.original_program.after(at_s, self.original_program.call, work)
+                continue
+            program.after(at_s, program.call, work)
+            if work.options.key:
+                for each in program, other:
+                    each.after(self._later(at_s), each.call, work)
+            if (work.options.key or work.options.detached) and not work.result_key and rng.random() < 0.5:
+                other.after(self._later(at_s), other.find, work)
+            if rng.random() < 0.15:
+                scopes = [pb.Cancellation.WAITING, pb.Cancellation.RUNNING]
+                scope = pb.Cancellation.STREAM if work.is_stream else rng.choice(scopes)
+                program.after(at_s + rng.choice([0.0, 0.01, 0.3]), program.cancel, work, scope)
 
-    def store(self, key: str, value: str) -> None:
-        """An error does not replace a result."""
-        if self.results.get(key) != "result":
-            self.results[key] = value
+    def _later(self, at_s: float) -> float:
+        return at_s + self.rng.choice([0.001, 0.3, FAULTY_S]) * self.rng.random()
 
+    def _new_work(self, is_original: bool, like: Work | None = None) -> Work:
+        rng, token = self.rng, f"<work {len(self.world.works)}>"
 
-class Process:
-    """When it is killed, its timers and the messages on their way to it are lost."""
+        def sometimes(share: float) -> bool:
+            return rng.random() < share and not is_original
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.up = False
-        self.lives = 0
-
-    def start(self) -> None:
-        self.up = True
-        self.lives += 1
-        self.begin()
-
-    def begin(self) -> None:
-        raise NotImplementedError
-
-    def kill(self) -> None:
-        self.up = False
-        self.world.after(self.world.rng.uniform(*DOWN_S), self.start)
-
-    def after(self, delay_s: float, act: Act) -> None:
-        life = self.lives
-        self.world.after(delay_s, lambda: act() if self.up and self.lives == life else None)
-
-    def every(self, period_s: float, act: Act) -> None:
-        def again() -> None:
-            act()
-            self.after(period_s, again)
-
-        self.after(period_s * self.world.rng.random(), again)
-
-
-class Executor(Process):
-    """The real `ExecutorQueue`, `ExecutorLoad` and `PendingRecords`. Functions take simulated time."""
-
-    def __init__(self, world: World, tid: int, folder: Path) -> None:
-        super().__init__(world)
-        self.address = "10.0.0.1", tid
-        self._path = folder / f"journal-{tid}"
-
-    def begin(self) -> None:
-        self.journal = PendingRecords(self._path, Destination)
-        self._numbers = itertools.count(max(previous := self.journal.all(), default=0) + 1)
-        self._load = ExecutorLoad()
-        self._running: Run | None = None
-        self._arrived: deque[Event] = deque()
-        self._reconnections = 0
-        self.execution = ExecutorQueue(
-            max_functions=0,
-            batch_size=20,
-            schedule_timeout_s=20.0,
-            trigger_timeout_s=10.0,
-            depart_timeout_s=5.0,
-            limit=10_000,
+        name = rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
+        continuation = rng.choice(["", "", "next chain", "next diamond"]) if name in DAGS else ""
+        options = Options(
+            retries=rng.randint(1, 2) if sometimes(0.6) else 0,
+            retry_on=(KeyError,) if sometimes(0.3) else (Exception,),
+            time_limit_s=5.0 if sometimes(0.1) else None,
+            priority=rng.randint(-1, 1) if sometimes(0.3) else 0,
+            key=token if sometimes(0.2) else None,
+            detached=sometimes(0.2),
         )
-        if self.lives > 1:
-            self._report(running=False)
-        self._report()
-        for entry, to in previous.items():
-            self.world.store(to.key, "error")
-            self.journal.remove(entry)
-        self.every(5.0, self._report)
-        self.every(1.0, lambda: self._take_in(Tick()))
+        is_plain = not (options.key or options.detached)
+        result_key = f"result of {token}" if not options.key and rng.random() < 0.2 else ""
+        is_stream = name == "f" and is_plain and not result_key and sometimes(0.3)
+        has_files = is_plain and not (result_key or continuation) and sometimes(0.3)
+        if like is not None:
+            name, continuation, options, result_key = like.name, like.continuation, like.options, ""
+            is_stream, has_files = like.is_stream, like.has_files
+        functions = [f.name for each in (name, continuation) if each in DAGS for f in DAGS[each].functions]
+        work = self.world.works[token.encode()] = Work(
+            token, name, continuation, options,
+            run_s=rng.choice([0.0001, 0.0001, 0.02, 0.2, 0.2, 1.0 if name == "f" else 0.02]),
+            bad_function=rng.choice(functions or ["f"]),
+            failures=rng.choice([0, 0, 0, 1, 1, 3]),
+            failure="hang" if options.time_limit_s else rng.choice(ERRORS),
+            invalid=rng.choice(["", "g", "h", "gh"]) if name == "race" else "",
+            is_stream=is_stream, has_files=has_files, result_key=result_key,
+        )  # fmt: skip
+        return work
 
-    def kill(self) -> None:
-        states = self.world.states
-        states["an executor died with calls queued"] += bool(self.execution.queued or self._arrived)
-        states["an executor died while a function ran"] += self._running is not None
-        states["an executor died within a chain"] += bool(self.execution.waiting)
-        super().kill()
+    # --- faults ---
 
-    def receive(self, kind: str, message: bytes) -> None:
-        if kind == "call":
-            call = cb.FunctionCall.FromString(message)
-            self._load.arrived(call.number)
-            self._take_in(CallArrived(call, self._accept(Destination.of_call(call))))
-        elif kind == "schedule":
-            schedule = cb.DagSchedule.FromString(message)
-            self._load.arrived(schedule.number)
-            self._take_in(ScheduleArrived(schedule, self._accept(Destination.of_error(schedule))))
-        else:
-            self._take_in(TriggerArrived(cb.DagTrigger.FromString(message)))
+    def _plan_fault(self, at: float) -> None:
+        world, rng, ingress = self.world, self.rng, self.ingress
+        executor, program = rng.choice(self.executors), rng.choice(self.programs)
+        lasts_s = rng.choice([0.5, 2.0, 6.0])
+        match rng.randrange(18 if self.originals else 15):
+            case 0 | 1:
+                world.at(at, ingress.die)
+            case 2 | 3 | 4:
+                ingress.journal.kills[rng.randint(1, 40)] = rng.random() < 0.5
+            case 5:
+                world.at(at, executor.die)
+            case 6:
+                world.at(at, lambda: executor.die(keeps_file=False))
+            case 7 if executor is not self.executors[0]:
+                world.at(at, executor.vanish)
+                if rng.random() < 0.7:
+                    world.at(
+                        at + rng.random(), lambda: ingress.on_verdict(executor, rng.choice([0, executor.pid]))
+                    )
+            case 8 | 9:
+                world.at(at, self._cut_off, executor, lasts_s, rng.random() < 0.3)
+            case 10:
+                world.at(at, self._freeze, executor, lasts_s)
+            case 11:
+                world.at(at, rng.choice([executor, program]).break_connections)
+            case 12:
+                world.at(at, setattr, world.store, "down_until", at + lasts_s)
+            case 13:
+                program.after(at - world.now, program.leave if rng.random() < 0.7 else program.die)
+            case 14 if rng.random() < 0.15:
+                program.after(at - world.now, self._take_for_dead, program)
+            case 14:
+                world.at(at, setattr, program, "cut_until", at + lasts_s)
+            case 15 | 16 | 17:
+                world.at(at, self.originals[0].vanish)
 
-    def _accept(self, to: Destination) -> int:
-        self.journal.add(number := next(self._numbers), to)
-        return number
+    def _cut_off(self, executor: Executor, lasts_s: float, is_judged: bool) -> None:
+        """A partition that heals. Ray may declare the machine dead meanwhile."""
+        executor.cut_until = max(executor.cut_until, self.world.now) + lasts_s
+        executor.troubled_until = executor.cut_until
+        if is_judged:
+            self.world.after(lasts_s / 2, self.ingress.on_verdict, executor, 0)
+        if self.rng.random() < 0.5:
+            self.world.at(executor.cut_until - 0.01, executor.break_connections)
 
-    def cut_off(self) -> None:
-        self._reconnections += 1
+    def _freeze(self, executor: Executor, lasts_s: float) -> None:
+        if executor.cut_until <= self.world.now:
+            executor.cut_until = executor.frozen_until = self.world.now + lasts_s
 
-    def _take_in(self, event: Event) -> None:
-        self._arrived.append(event)
-        self._go_on()
+    def _take_for_dead(self, program: Program) -> None:
+        """The program's connection is closed, and it comes back too late."""
+        program.cut_until = self.world.now + GONE_S + 2
+        program.close_connection()
+        for work in self.world.works.values():
+            work.may_be_cancelled |= not (work.options.key or work.options.detached)
 
-    def _go_on(self) -> None:
-        while self._running is None:
-            while self._arrived:
-                self._handle(self._arrived.popleft())
-            work = self.execution.next_work()
-            if not isinstance(work, Run):
-                return
-            self._running = work
-            for request in work.requests:
-                self.world.ran[request.id, work.function] += 1
-            seconds = self.world.rng.expovariate(1 / RUN_S)
-            self.after(seconds, partial(self._ended, work, seconds))
+    # --- the end ---
 
-    def _handle(self, event: Event) -> None:
-        for effect in self.execution.handle(event, self.world.now):
-            if isinstance(effect, Fail):
-                self.world.store(Destination.of_error(effect.schedule).key, "error")
-                self.journal.remove(effect.entry)
-            elif isinstance(effect, DropDuplicate):
-                self.journal.remove(effect.entry)
+    def _unsettled(self) -> Iterator[object]:
+        ingress = self.ingress
+        processes = *self.programs, self.original_program, *self.executors, *self.originals
+        yield from (each for each in processes if not each.is_settled)
+        if not ingress.is_up or not ingress.handler.synced.is_set() or ingress.unwritten:
+            yield ingress
+        yield from (link for link in self.world.links.values() if link.messages)
+        calls = ingress.handler.owner.table.calls.values()
+        for call in calls:
+            work = ingress.rules.works.get(call.id.partition("/")[0])
+            # It may wait for the arguments of a program that has ended, which takes ten minutes.
+            is_held = call.state == HELD and call.detail[0] in (ARGUMENTS, STEPS)
+            if is_held and work is not None and work.has_files and work.are_files_gone:
+                continue
+            if call.state != DONE and not (call.state == SENT and not call.detail[1]):
+                yield call.id, call.state, call.detail, work
 
-    def _ended(self, run: Run, seconds: float) -> None:
-        self._running = None
-        for request in run.requests:
-            if isinstance(request, DagRequest) and request.sinks and not request.schedule.whole:
-                for sink in request.sinks:
-                    self._trigger(request, sink.function, int(sink.place.rpartition(":")[2]))
-            else:
-                to = (
-                    Destination.of_result(request.schedule)
-                    if isinstance(request, DagRequest)
-                    else Destination.of_call(request.call)
-                )
-                self.world.store(to.key, "result")
-            self.journal.remove(request.entry)
-        self._handle(Finished(run, (True,) * len(run.requests)))
-        self._load.ran(run.function, seconds, self.world.now)
-        self._go_on()
-        self._report_when_due()
+    def _settle(self) -> None:
+        world, until = self.world, self.world.now + SETTLE_S
+        while (unsettled := next(self._unsettled(), None)) is not None:
+            open_calls = [f.work for each in self.programs for f in each.futures if not f.is_done]
+            require(world.now < until, "every accepted call ends", unsettled, open_calls)
+            world.run(world.now + 0.5 + self.rng.random())
+        self.ingress.journal.kills.clear()
 
-    def _trigger(self, request: DagRequest, function: str, tid: int) -> None:
-        trigger = cb.DagTrigger(id=request.id, target_function=function, source=request.function)
-        target, message = self.world.executors[tid], trigger.SerializeToString()
-        if target is self:
-            self._arrived.append(TriggerArrived(trigger))
-        else:
-            target.sent("trigger", message, self.address)
+    def _check_store(self) -> None:
+        values, rules = self.world.store.values, self.ingress.rules
+        for key, work in self.original_program.accepted.items():
+            check_answer(work, values[key])
+        for id, work in rules.works.items():
+            if work.is_overwritten:
+                require(values[work.result_key] == OVERWRITTEN, "a result is not stored again later", work)
+            elif id in rules.ended and not work.was_handed_over:
+                key = work.result_key or (ONCE + id if work.options.key or work.options.detached else "")
+                if key:
+                    require(key in values, "a kept result is in the store", work)
+                    check_answer(work, values[key])
 
-    def sent(self, kind: str, message: bytes, source: object) -> None:
-        """A message is sent to it. While it is down, the message waits in the sender's socket."""
-        if not self.up:
-            self.world.after(0.1, lambda: self.sent(kind, message, source))
-        elif self.world.is_cut():
-            if kind != "trigger":
-                self.world.states["a call was lost on its way"] += 1
-            self.after(DELAY_S, self.cut_off)
-        else:
-            self.after(self.world.arrives((source, self.address, kind)), lambda: self.receive(kind, message))
+    def _check_leaks(self) -> None:
+        """End all other processes, and let the longest times for which anything is kept go by."""
+        world, ingress = self.world, self.ingress
+        for program in [each for each in self.programs if each.is_up]:
+            program.die(says_goodbye=True)
+        for executor in (*self.executors, *self.originals):
+            executor.vanish()
+        calls = ingress.handler
+        ingress.life += 1  # no further heartbeats
+        for _ in range(3):
+            world.run(world.now + KEPT_S + 1)
+            ingress.turn(calls.tick, world.now)
+        owner, waiting = calls.owner, calls.owner.dispatcher.waiting
+        results = owner.results
+        left = {
+            "calls": [(call.id, call.state, call.holds) for call in owner.table.calls.values()],
+            "holds": [
+                call.id for call in owner.table.forgotten if call.holds and call.id in ingress.rules.works
+            ],
+            "sessions": owner.sessions.by_address,
+            "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
+            "timers": owner.timers,
+            "DAGs": owner._dag_runs,
+            "keys": results.keys._calls or results.keys.latest or results.keys._ended,
+            "waiting callers": results._watchers or results._unwritten,
+            "streams": results.callers._streams or results.callers._bytes,
+        }
+        require(not any(left.values()), "nothing leaks", {name: what for name, what in left.items() if what})
 
-    def _report_when_due(self) -> None:
-        due_at = self._load.due_at
-        if due_at is None:
-            return
-        if due_at <= self.world.now:
-            self._report()
-        self.after(max(0.01, due_at - self.world.now), self._report_when_due)
 
-    def _report(self, running: bool = True) -> None:
-        status = internal_pb2.ThreadStatus(
-            ip=self.address[0],
-            tid=self.address[1],
-            running=running,
-            process=self.lives - 1,
-            reconnections=self._reconnections,
-            has_load=True,
+def simulate(seed: int, kill_at: tuple[int, bool] | None = None) -> Simulation:
+    """Run a seed. Raises AssertionError, which says how to repeat it."""
+    simulation = Simulation(seed, kill_at)
+    try:
+        simulation.run()
+    except Exception as error:
+        again = (
+            f"python -m tests.faults.simulated {seed} 1" if kill_at is None else f"simulate{seed, kill_at}"
         )
-        if running:
-            runs = len(self._arrived) + self.execution.queued + (self._running is not None)
-            self._load.fill(status, lambda: runs, self.world.now)
-        if running and self.world.is_cut():
-            self.world.states["the report of a completion was lost"] += 1
-            return
-        message, ingress = status.SerializeToString(), self.world.ingress
-        delay_s = self.world.arrives((self.address, "status"))
-        self.world.after(
-            delay_s, lambda: ingress.do(lambda: ingress.core.executors.on_status(message, self.world.now))
-        )
+        raise AssertionError(f"at {simulation.world.now:.3f} s: {error!r}; again with: {again}") from error
+    return simulation
 
 
-class Core(CallHandler):
-    """Does without sockets, threads and other actors what `IngressLoop` does with them."""
-
-    def __init__(self, world: World, folder: Path, config: Config = CONFIG, events: Any = None) -> None:
-        self._world = world
-        events = events or Ignore()  # the Policy is not needed, because nothing is pinned
-        call_log = CallLog(folder / "calls", config.constants.call_log_bytes, world.now)
-        waiting = PendingRecords(folder / "waiting", WaitingCall)
-        files = Files(call_log, waiting, PendingRecords(folder / "programs", Program))
-        super().__init__(config, self, files, Sender(world), events, Counts(), world.rng, world.now)
-
-    def reply(self, peer: Any, reply: Reply) -> None:
-        self.save_calls()
-        peer[0](reply.body)
-
-    def request_state(self, now: float) -> None:
-        dags = {dag.name: dag.SerializeToString() for dag in DAGS}
-        self._world.ingress.after(0.2, lambda: self.learn(Update(1, 0, True, dags), self._world.now))
-        self._world.ingress.after(0.4, lambda: self.learn_executors(([], {}), self._world.now))
-
-    def check_calls(self, check: Check) -> None:
-        """The executors answer at once."""
-        executors = self._world.executors
-        open_calls = [e.execution.open_calls(e.journal.all()) for e in executors if e.up]
-        restarting = {e.address for e in executors if not e.up}
-        verdict = judge(check.suspects(), OpenCallReports(open_calls, unknown=restarting))
-        for call in verdict.lost:
-            self._world.store(call.to.key, "error")
-        self.lost.checked(True, verdict.open, self._world.now)
+def main(first: int, count: int) -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(first, first + count):
+        seen += simulate(seed).world.seen
+        if (seed + 1 - first) % 500 == 0:
+            print(f"seeds {first} to {seed} pass", flush=True)
+    print(f"{count} seeds pass in {time.process_time():.0f} s of CPU")
+    for what, number in seen.most_common():
+        print(f"{number:9} {what}")
 
 
-class Ignore:
-    """Does nothing, whatever method is called."""
-
-    def __getattr__(self, name: str) -> Callable[..., None]:
-        return lambda *args, **kwargs: None
-
-
-class Sender(Ignore):
-    def __init__(self, world: World) -> None:
-        self._world = world
-
-    def flush(self, now: float) -> list[Any]:
-        return []
-
-    def put_calls(self, sends: Any) -> None:
-        ingress = self._world.ingress
-        for executor, kind, message in sends:
-            self._world.executors[executor.tid].sent(kind, message, ("ingress", ingress.lives))
-
-
-class Ingress(Process):
-    def __init__(self, world: World, folder: Path) -> None:
-        super().__init__(world)
-        self._folder = folder
-
-    def begin(self) -> None:
-        self.core = Core(self.world, self._folder)
-        self.every(HEARTBEAT_S, lambda: self.do(lambda: self.core.tick(self.world.now)))
-        self.every(0.05, lambda: self.core.refuse_deferred(self.world.now))
-
-    def kill(self) -> None:
-        waiting = self.core.waiting_calls > 0
-        self.world.states["the Ingress was restarted with calls that waited"] += waiting
-        super().kill()
-
-    def do(self, act: Act) -> None:
-        """One turn of its loop."""
-        if self.up:
-            act()
-            self.core.save_calls()
-            self.core.send_waiting(self.world.now)
-
-    def ask(self, call: cb.FunctionCall | cb.DagCall, client: str, accepted: Callable[[str], None]) -> None:
-        def answer(body: bytes) -> None:
-            reply = cb.GenericResponse.FromString(body)
-            if reply.success:
-                accepted(reply.response_id)
-
-        def act() -> None:
-            handle = self.core.on_call if isinstance(call, cb.FunctionCall) else self.core.on_dag_call
-            peer: Any = (answer, [client.encode()], False)
-            try:
-                reply = handle(call.SerializeToString(), peer, self.world.now)
-            except RaySchedError:
-                return
-            if reply is None:
-                self.world.states["a call came before the Ingress knew its executors"] += 1
-            else:
-                self.core.save_calls()
-                answer(reply if isinstance(reply, bytes) else reply.body)
-
-        self.do(act)
-
-
-def simulate(seed: int, folder: Path) -> tuple[list[str], Counter[str]]:
-    """Let clients call while there are faults, and then wait for all results.
-
-    Return what is wrong, and how often each rare state occurred.
-    """
-    world = World(seed, folder)
-    accepted: list[str] = []
-    for process in (world.ingress, *world.executors):
-        process.start()
-
-    def call() -> None:
-        if world.faulty:
-            kind = world.rng.choice(["f", *(dag.name for dag in DAGS)])
-            made = cb.FunctionCall(name="f") if kind == "f" else cb.DagCall(name=kind)
-            world.ingress.ask(made, f"client {world.rng.randrange(3)}", accepted.append)
-            world.after(world.rng.expovariate(CALLS_PER_S), call)
-
-    def kill() -> None:
-        if world.faulty:
-            living = [process for process in (world.ingress, *world.executors) if process.up]
-            some = world.rng.sample(living, min(len(living), world.rng.choice((1, 1, 2, 5))))
-            for process in world.rng.choice((some, some, some, world.executors)):
-                if process.up:
-                    process.kill()
-            down = [executor for executor in world.executors if not executor.up]
-            world.states["the Ingress and an executor were down at once"] += bool(
-                down and not world.ingress.up
-            )
-            if len(down) == EXECUTORS and world.ingress.up:
-                waiting = world.ingress.core.waiting_calls > 0
-                world.states["calls waited while no executor was there"] += waiting
-            world.after(world.rng.expovariate(0.5), kill)
-
-    world.wait(5.0)
-    world.faulty = True
-    call()
-    world.after(2.0, kill)
-    world.wait(FAULTY_S)
-    world.faulty = False
-    world.wait(SETTLE_S)
-    wrong = [f"call {key} never ended" for key in accepted if key not in world.results]
-    wrong += [
-        f"{function} ran {times} times for {key}" for (key, function), times in world.ran.items() if times > 1
-    ]
-    before = len(accepted)
-    for name in ("one", "chain", "fork"):
-        world.ingress.ask(cb.DagCall(name=name), "late", accepted.append)
-    world.wait(10.0)
-    if [world.results.get(key) for key in accepted[before:]] != 3 * ["result"]:
-        wrong.append("calls after all faults gave no results")
-    if not before:
-        wrong.append("no call was accepted")
-    return wrong, world.states
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))

@@ -1,34 +1,99 @@
-"""In simulated time, no accepted call is lost and none runs twice, whatever is killed, late or dropped.
+"""In simulated time, the guarantees of calls hold for all options and faults (see `simulated.py`).
 
 `make faults SEED=7 SEEDS=100` tries a hundred seeds, from 7 on. A seed always gives the same run.
 """
 
 from __future__ import annotations
 
-import logging
+import inspect
 import os
+import sys
+import textwrap
 from collections import Counter
-from pathlib import Path
+from typing import Any
 
-from tests.faults.simulated import STATES, simulate
+import pytest
 
-log = logging.getLogger(__name__)
+from ray_sched.core.calls import table
+from ray_sched.core.calls.callers import Callers
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.executing.outcomes import Outcomes
+from tests.faults.simulated import simulate
 
+USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
-SEEDS = int(os.environ.get("SEEDS") or 10)
+SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
+RARE = (
+    *table.TRANSITIONS,
+    table.REWRITE,
+    "a message is lost",
+    "a message is repeated",
+    "a successor reports a run that had started",
+    "an executor dies without its file",
+    "an executor returns a call",
+    "an executor is silent",
+    "an executor is gone",
+    "a silent executor greets",
+    "the Ingress is killed",
+    "the journal is replaced by a snapshot",
+    "a write waits for the store",
+    "arguments are resent",
+    "a call is found by another program",
+    "a program ends with open calls",
+    "an original client's call is accepted",
+)
+"""The usual number of seeds has to reach all of these."""
 
 
-def test_nothing_is_lost_between_the_processes(tmp_path: Path) -> None:
-    """Each of the rare states has to occur, too."""
-    states: Counter[str] = Counter()
+def test_the_guarantees_hold() -> None:
+    seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS):
-        folder = tmp_path / str(seed)
-        folder.mkdir()
-        wrong, occurred = simulate(seed, folder)
-        assert not wrong, "\n".join(
-            [*wrong[:20], f"again with: make faults SEED={seed} SEEDS=1 ARGS='-k between'"]
-        )
-        states += occurred
-    log.info("%s", ", ".join(f"{state}: {states[state]}" for state in STATES))
-    missing = [state for state in STATES if not states[state]]
-    assert SEEDS < 10 or not missing, f"never occurred: {missing}"
+        seen += simulate(seed).world.seen
+    assert SEEDS < USUAL_SEEDS or [what for what in RARE if not seen[what]] == []
+
+
+@pytest.mark.parametrize("seed", [SEED, SEED + 1])
+def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(seed: int) -> None:
+    for record in range(1, simulate(seed).ingress.journal.appended + 1):
+        for is_written in False, True:
+            simulate(seed, (record, is_written))
+
+
+def test_a_seed_always_gives_the_same_run() -> None:
+    first, second = simulate(SEED), simulate(SEED)
+    assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "right", "wrong", "rule"),
+    [
+        (CallOwner, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"),
+        (CallOwner, "restore", "if call.header.key and", "if False and", "runs more often"),
+        (Outcomes, "start", "self._save(", "(", "runs more often"),
+        (Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
+        (Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"),
+        (table.CallTable, "snapshot", "c.failures", "0", "a restored table equals"),
+        (Callers, "_close", "self._let_go(", "(", "nothing leaks"),
+    ],
+    ids=[
+        "one retry too many",
+        "a restart forgets keys",
+        "an executor does not save a start",
+        "a lost run is not reported",
+        "Ray's verdict is ignored",
+        "a snapshot lacks the attempts",
+        "an ended program holds its results",
+    ],
+)
+def test_the_simulation_finds_a_bug(
+    monkeypatch: pytest.MonkeyPatch, owner: type, method: str, right: str, wrong: str, rule: str
+) -> None:
+    source = textwrap.dedent(inspect.getsource(getattr(owner, method)))
+    assert source.count(right) == 1
+    changed: dict[str, Any] = {}
+    exec(source.replace(right, wrong), vars(sys.modules[owner.__module__]), changed)
+    monkeypatch.setattr(owner, method, changed[method])
+    with pytest.raises(AssertionError, match=rule):
+        for seed in range(1, 1 + USUAL_SEEDS):
+            simulate(seed)

@@ -1,0 +1,288 @@
+"""Executors for the simulation of faults. Ours have the real `Outcomes`, queue and load; this file takes the
+place of their threads. Original ones have the real queue, which joins schedules and triggers."""
+
+from __future__ import annotations
+
+import marshal
+from typing import Any, Final
+
+from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.original_messages import CALL, SCHEDULE
+from ray_sched.core.calls.sessions import ENDED, NUMBERS_PER_S
+from ray_sched.core.executing.events import Run, ScheduleArrived, TriggerArrived
+from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.outcomes import Outcomes, Record
+from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest
+from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.message_types import CANCELLATION, RUN
+from tests.faults.simulated_world import PINNED, Process, Work, World, result_of
+
+PERIOD_S: Final = 1.0
+"""Of statuses, and of the checks for cancelled and late runs."""
+ITEMS: Final = 3
+CRASHED: Final = "crash"
+DIED: Final = pb.Outcome(
+    kind=pb.Outcome.MAY_RETRY, error=CRASHED, value=failure(ENDED, cause=cb.RemoteError.EXECUTOR_DIED)
+)
+CANCELLED: Final = pb.Outcome(
+    kind=pb.Outcome.CANCELLED, value=failure("cancelled", cause=cb.RemoteError.CANCELLED)
+)
+ERRORS: Final = {
+    "KeyError": failure("KeyError"),
+    "ValueError": failure("ValueError"),
+    "hang": failure("hang", cause=cb.RemoteError.TIME_LIMIT),
+}
+
+
+class _AnyExecutor(Process):
+    def __init__(self, world: World, number: int) -> None:
+        super().__init__(world)
+        self.address = f"10.0.0.{number + 2}", 0
+        self.running: RunRequest | None = None
+        world.executors[self.address] = self
+
+    def start(self) -> None:
+        super().start()
+        self.running = None
+        self.queue = ExecutorQueue(
+            max_functions=0, batch_size=1, schedule_timeout_s=60, trigger_timeout_s=60, depart_timeout_s=1,
+            limit=1000,
+        )  # fmt: skip
+
+    def vanish(self) -> None:
+        """The machine is gone, and the cluster has no room for a successor."""
+        if self.is_up:
+            self.kill()
+        self.has_vanished = True
+
+
+class Executor(_AnyExecutor):
+    """`is_near`: it can read the files of programs."""
+
+    def __init__(self, world: World, number: int, is_near: bool) -> None:
+        super().__init__(world, number)
+        self.pid = self.session = 0
+        self.troubled_until = 0.0
+        """The end of the latest fault that may make the Ingress give up on its present session."""
+        self.frozen_until = 0.0
+        """Until then a function keeps Python from running, but ZeroMQ greets new connections."""
+        self._is_near = is_near
+        self._file: list[bytes] = []
+
+    @property
+    def is_settled(self) -> bool:
+        if not self.is_up:
+            return self.has_vanished
+        return not (self.running or self.outcomes.schedulers[0].open or self.outcomes.has_unconfirmed)
+
+    def start(self) -> None:
+        if self.has_vanished:
+            return
+        super().start()
+        world, has_file = self.world, bool(self._file)
+        self.pid += 1
+        self._process = world.rng.getrandbits(64) if has_file else 0
+        self._load = ExecutorLoad()
+        self.outcomes = Outcomes(
+            ["ingress"], self._save, lambda: world.rng.getrandbits(63) + 1, int(world.time() * NUMBERS_PER_S),
+            world.now,
+        )  # fmt: skip
+        if self.outcomes.recover(map(marshal.loads, self._file), DIED):
+            world.seen["a successor reports a run that had started"] += 1
+        self.session = self.outcomes.schedulers[0].session
+        self._take_snapshot()
+        if has_file:
+            self.troubled_until = max(self.troubled_until, world.now)
+            self._status(running=False)
+        self._status()
+        self.every(PERIOD_S, self._tick)
+
+    def die(self, *, keeps_file: bool = True) -> None:
+        """The process ends. Ray says so, and starts another one."""
+        if self.is_up:
+            world = self.world
+            self.kill()
+            if not keeps_file:
+                self._file = []
+                world.seen["an executor dies without its file"] += 1
+            world.after(world.rng.random(), world.ingress.on_verdict, self, self.pid)
+            world.after(world.rng.choice([0.3, 0.3, 1.0, 6.0]), self.start)
+
+    def _save(self, record: Record) -> None:
+        if self.world.rng.random() < 0.05:
+            self._take_snapshot()
+        else:
+            self._file.append(marshal.dumps(record))
+
+    def _take_snapshot(self) -> None:
+        self._file = [*map(marshal.dumps, self.outcomes.snapshot())]
+
+    def _status(self, *, running: bool = True) -> None:
+        world, (ip, tid) = self.world, self.address
+        status = internal.ThreadStatus(ip=ip, tid=tid, running=running, process=self._process, pid=self.pid)
+        self._load.fill(status, lambda: self.queue.queued + bool(self.running), world.now)
+        for _, of_session in self.outcomes.take(world.now):
+            self.send(world.ingress, world.ingress.on_status, self, status.SerializeToString() + of_session)
+
+    def on_message(self, body: bytes, message_type: bytes) -> None:
+        if message_type == RUN:
+            run = pb.Run.FromString(body)
+            for request in self.outcomes.on_run(run, self.world.now):
+                self.queue.add(request)
+            if self.outcomes.has_news and not run.ids:
+                self._status()
+            self._work()
+        elif message_type == CANCELLATION:
+            self.outcomes.on_cancellation(pb.Cancellation.FromString(body))
+
+    def _tick(self) -> None:
+        if self.world.now < self.frozen_until:
+            return
+        if self.running is not None and self.running.is_cancelled:
+            self._stop(self.running, CANCELLED)
+            return
+        self._return_calls()
+        self.outcomes.tick(self.world.now)
+        self._status()
+
+    def _return_calls(self) -> None:
+        for request in self.queue.take_not_started():
+            self.world.seen["an executor returns a call"] += 1
+            self.outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+
+    def _stop(self, request: RunRequest, outcome: pb.Outcome) -> None:
+        """End the process to stop a function."""
+        self.outcomes.end(request, outcome)
+        self._return_calls()
+        self._load.is_late = True
+        self._status()
+        self.die()
+
+    def _work(self) -> None:
+        while self.running is None and isinstance(run := self.queue.next_work(), Run):
+            self.running = request = run.requests[0]
+            values = [value for each in request.all_arguments() for value in each.values]
+            work = self.world.work_in(b"".join([value.SerializeToString() for value in values]))
+            if not self.outcomes.start(request) or request.is_cancelled:
+                self._end(request, CANCELLED)
+            elif any(value.shared for value in values) and (work.are_files_gone or not self._is_near):
+                self._end(request, pb.Outcome(kind=pb.Outcome.NOT_SHARED))
+            else:
+                self._begin(request, work)
+
+    def _begin(self, request: RunRequest, work: Work) -> None:
+        fails, run_s = work.start(request.function), work.run_s * (0.5 + self.world.rng.random())
+        for number in range(ITEMS if request.header.fields.stream else 0):
+            item = cb.Progress(number=number, item=b"%d" % work.starts[request.function])
+            self.after(run_s * number / ITEMS, self._yield, request, item)
+        self.after(
+            request.header.time_limit_s if fails == "hang" else run_s, self._finish, request, work, fails
+        )
+
+    def _yield(self, request: RunRequest, item: cb.Progress) -> None:
+        self.outcomes.progress(request, item)
+        self._status()
+
+    def _finish(self, request: RunRequest, work: Work, fails: str) -> None:
+        header = request.header
+        arguments = [*request.arguments().values, *request.given]
+        result = result_of(request.function, arguments)
+        self._load.ran(request.function, work.run_s, self.world.now)
+        if fails == CRASHED:
+            self.die()
+        elif fails:
+            is_allowed = not {"builtins:Exception", f"builtins:{fails}"}.isdisjoint(header.options.retry_on)
+            kind = pb.Outcome.MAY_RETRY if is_allowed else pb.Outcome.FAILED
+            outcome = pb.Outcome(kind=kind, error=fails, value=ERRORS[fails])
+            (self._stop if fails == "hang" else self._end)(request, outcome)
+        elif request.is_unread and not request.is_cancelled:
+            self._end(request, CANCELLED)
+        elif request.position + 1 < len(header.functions):
+            request.follow(result)
+            self._begin(request, work)
+        elif header.invalid_results and arguments[0].body[:1].decode() in work.invalid:
+            self._end(request, pb.Outcome(kind=pb.Outcome.INVALID))
+        elif header.has_next:
+            self._end(request, cb.Arguments(values=[result]).SerializeToString())
+        elif header.is_for_caller and work.run_s >= 1:
+            self._end(request, pb.Outcome(value=result.SerializeToString(), stored=b""))
+        else:
+            self._end(request, result.SerializeToString())
+        if self.is_up:
+            self._work()
+
+    def _end(self, request: RunRequest, outcome: pb.Outcome | bytes) -> None:
+        if isinstance(outcome, bytes):
+            self.outcomes.succeed(request, outcome)
+        else:
+            self.outcomes.end(request, outcome)
+        self.running = None
+        if not self.queue.queued or self._load.due_at is not None:
+            self._status()
+
+
+class OriginalExecutor(_AnyExecutor):
+    """It stores its results, and never says what has become of a call."""
+
+    @property
+    def is_settled(self) -> bool:
+        return self.has_vanished or not (self.running or self.queue.queued)
+
+    def start(self) -> None:
+        super().start()
+        self._status()
+        self.every(PERIOD_S, self._status)
+
+    def _status(self) -> None:
+        status = internal.ThreadStatus(ip=self.address[0], tid=0, running=True, functions=PINNED)
+        ingress = self.world.ingress
+        self.send(ingress, ingress.on_status, self, status.SerializeToString(), is_lossy=False)
+
+    def on_message(self, body: bytes, port: str) -> None:
+        event: Any
+        if port == CALL:
+            event = OriginalRequest.of_call(cb.FunctionCall.FromString(body), 0)
+        elif port == SCHEDULE:
+            event = ScheduleArrived(cb.DagSchedule.FromString(body), 0)
+        else:
+            event = TriggerArrived(cb.DagTrigger.FromString(body))
+        self.queue.handle(event, self.world.now)
+        self._work()
+
+    def _work(self) -> None:
+        if self.running is None and isinstance(run := self.queue.next_work(), Run):
+            self.running = request = run.requests[0]
+            work = self.world.work_in(request.arguments().SerializeToString())
+            self.after(min(work.run_s, 0.2), self._finish, request, work.start(request.function))
+
+    def _finish(self, request: OriginalRequest, fails: str) -> None:
+        world, self.running = self.world, None
+        result = result_of(request.function, request.arguments().values)
+        if fails:
+            self._answer(request.answer_to, ERRORS.get(fails, ERRORS["ValueError"]))
+        elif not isinstance(request, DagRequest):
+            self._answer(request.answer_to, result.SerializeToString())
+        elif request.sinks:
+            trigger = cb.DagTrigger(
+                id=request.schedule.id, source=request.function, target_function=request.sinks[0].function,
+                arguments=cb.Arguments(values=[result]),
+            )  # fmt: skip
+            self.queue.handle(TriggerArrived(trigger), world.now)
+        elif (continuation := request.schedule.continuation).name:
+            continuation.id, continuation.result = request.schedule.id, result.SerializeToString()
+            body = continuation.SerializeToString()
+            self.send(world.ingress, world.ingress.on_continuation, body, port="continuation", is_lossy=False)
+        else:
+            self._answer(Destination.of_result(request.schedule), result.SerializeToString())
+        self._status()
+        self._work()
+
+    def _answer(self, to: Destination, value: bytes) -> None:
+        if to.address:
+            self.world.callers[to.address].on_message((value,))
+        else:
+            self.world.store.put(to.key, value)

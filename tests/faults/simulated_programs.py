@@ -1,0 +1,286 @@
+"""Programs for the simulation of faults. Ours have the real `InFlight`, with its batches, its stream of
+answers and its look-ups; this file takes the place of their connection."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Final
+
+from ray_sched.client.calls.in_flight import InFlight
+from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.programs import detached
+from ray_sched.errors import KeyMissingError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.kvs.lattices import LWW
+from ray_sched.serialization.values import error_in
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import message_types
+from ray_sched.wire.codec import ACCEPTED, OK, Reply
+from tests.faults.simulated_world import DAGS, Process, Work, World, require
+
+TIMEOUT_S: Final = 8.0
+OVERWRITTEN: Final = b"overwritten"
+_METHODS: Final = {
+    message_types.SUBMIT: "on_submit",
+    message_types.CONFIRMATION: "on_confirmation",
+    message_types.LOOKUP: "on_lookup",
+    message_types.CANCELLATION: "on_cancellation",
+}
+OnReply = Callable[[list[bytes] | RaySchedError], None]
+
+
+def arguments_of(work: Work, has_files: bool) -> cb.Arguments | cb.DagCall:
+    value = cb.Value(shared=work.token) if has_files else cb.Value(body=work.token.encode())
+    given = cb.Arguments(values=[value])
+    return (
+        cb.DagCall(function_args={DAGS[work.name].functions[0].name: given}) if work.name in DAGS else given
+    )
+
+
+def check_answer(work: Work, answer: bytes) -> None:
+    """The errors of original executors, and those that stand in for their results, are not in the journal."""
+    is_error = error_in(cb.Value.FromString(answer)) is not None
+    is_right = (answer in work.endings or work.was_handed_over) if is_error else work.is_right(answer)
+    require(is_right, "a caller gets what its call has ended with", work, answer)
+
+
+class Future:
+    """Checks what `InFlight` gives it. It is also the call's `Items`."""
+
+    call: OpenCall
+    file = None
+
+    def __init__(self, program: Program, work: Work, id: str, is_own: bool) -> None:
+        self.id, self.key, self.what = id, work.result_key or None, work.name
+        self.work = work
+        self.is_done = False
+        self._program = program
+        self._is_own = is_own
+        self._attempts: set[bytes] = set()
+
+    def add(self, progress: cb.Progress) -> None:
+        self._attempts.add(progress.item)
+        require(len(self._attempts) == 1, "all items of a stream come from one attempt", self.work)
+
+    def set_result(self, result: bytes | LWW | Callable[[], LWW]) -> None:
+        work, world = self.work, self._program.world
+        try:
+            result = result() if callable(result) else result
+        except RaySchedError as error:
+            self.set_exception(error)
+            return
+        self._end()
+        check_answer(work, result if isinstance(result, bytes) else result.value)
+        world.seen["a caller gets an answer" if self._is_own else "a call is found by another program"] += 1
+        if work.result_key and self._is_own and not work.was_handed_over and isinstance(result, bytes):
+            require(world.store.values.get(work.result_key) == result, "a result is stored first", work)
+            work.is_overwritten = not work.options.detached
+            world.store.put(work.result_key, OVERWRITTEN if work.is_overwritten else result)
+
+    def set_exception(self, error: BaseException) -> None:
+        self._end()
+        self.work.are_files_gone = True
+        if isinstance(error, TimedOutError):  # the call or its arguments were not accepted in time
+            self.work.may_be_cancelled |= self.work.has_files
+            has_cause = not self.call.is_accepted or self.work.has_files
+        elif isinstance(error, KeyMissingError):
+            has_cause = not self._is_own and (self.work.was_handed_over or self.work.keys_freed > 0)
+        else:
+            has_cause = isinstance(error, NotRunningError) and self._program.was_taken_for_dead
+        require(has_cause, "an accepted call gets its answer", self.work, error)
+
+    def _end(self) -> None:
+        require(not self.is_done, "a future ends once", self.id)
+        self.is_done = True
+
+
+class Program(Process):
+    """It is also its client's `Connection` and `Presence`."""
+
+    is_ours, host = True, "10.0.0.1"
+    on_result: Callable[[str, bytes], None]
+
+    def __init__(self, world: World, number: int) -> None:
+        super().__init__(world)
+        self.id = f"{number:015x}0"
+        self.reply_to = f"tcp://10.0.1.1:{7000 + number}"
+        self.futures: list[Future] = []
+        self.is_leaving = self.was_taken_for_dead = False
+        self._connection = number
+        self._numbers = itertools.count(1)
+        self._requests: dict[bytes, OnReply] = {}
+        itself: Any = self
+        store: Any = world.store
+        large_values: Any = SimpleNamespace(use_messages=lambda: world.seen.update(["arguments are resent"]))
+        self.calls = InFlight(itself, store, self.id, large_values)
+        self.calls.answers.presence = itself
+        world.callers[self.reply_to] = self
+        self.start()
+
+    @property
+    def is_settled(self) -> bool:
+        return not self.is_up or (not self.is_leaving and all(future.is_done for future in self.futures))
+
+    # --- what the user does ---
+
+    def call(self, work: Work) -> None:
+        if self.is_leaving:
+            return
+        is_kept = work.options.detached or work.options.key
+        future = Future(
+            self, work, f"{detached(self.id) if is_kept else self.id}-{next(self._numbers)}", True
+        )
+        header = pb.CallHeader(
+            name=work.name, is_dag=work.name in DAGS, options=work.options.message(), caller=self.id,
+            reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream,
+            has_files=work.has_files,
+        )  # fmt: skip
+        if work.continuation:
+            following = cb.DagCall(output_key=work.result_key, reply_to=self.reply_to)
+            header.continuation.MergeFrom(cb.Continuation(name=work.continuation, call=following))
+        arguments = arguments_of(work, work.has_files).SerializeToString()
+        call = self._open(future, header.SerializeToString(), arguments)
+        call.options, call.has_files = work.options, work.has_files
+        self.calls.unfinished[call.future] = call
+        self.calls.send(call)
+
+    def find(self, work: Work) -> None:
+        """Wait for another program's call whose result is kept."""
+        ids = [id for id, each in self.world.ingress.rules.works.items() if each is work]
+        if ids and not self.is_leaving and (name := work.options.key or ids[0]) not in self.calls.sent:
+            call = self.calls.sent[name] = self._open(Future(self, work, name, False), b"", b"")
+            call.is_accepted = True
+            self.calls._resume([name])
+            self.calls.answers.on_sent(self.world.now)
+
+    def _open(self, future: Future, header: bytes, arguments: bytes) -> OpenCall:
+        stand_in: Any = future
+        future.call = OpenCall(stand_in, header, arguments, TIMEOUT_S, None)
+        future.call.items = stand_in
+        self.futures.append(future)
+        return future.call
+
+    def cancel(self, work: Work, scope: pb.Cancellation.Scope) -> None:
+        for future in [each for each in self.futures if each.work is work][:1]:
+            work.may_be_cancelled = True
+            self.calls.cancel([future.id], scope, TIMEOUT_S)
+
+    def leave(self) -> None:
+        """End normally: as soon as all calls are accepted, and none needs a file."""
+        if not self.is_leaving:
+            self.is_leaving = True
+            self.calls.batches.send()
+            for call in [each for each in self.calls.sent.values() if each.has_files]:
+                self.calls.replace_files(call, lambda refusal: None)
+        if all(call.is_accepted for call in self.calls.unfinished.values()):
+            self.world.seen["a program ends with open calls"] += bool(self.calls.unfinished)
+            self.die(says_goodbye=True)
+        else:
+            self.after(0.2, self.leave)
+
+    def die(self, *, says_goodbye: bool = False) -> None:
+        ingress = self.world.ingress
+        self.kill()
+        self.has_vanished = True
+        for future in self.futures:
+            future.work.are_files_gone = True
+        for key, link in self.world.links.items():
+            if key == (self, self.life - 1, ingress, "presence", False):  # the last word comes last
+                link.messages.clear()
+        if says_goodbye and ingress.is_up:
+            ingress.turn(ingress.handler.on_goodbye, self.id, self.world.now)
+        else:
+            self.close_connection()
+
+    def close_connection(self) -> None:
+        """The Ingress takes the program for dead, unless it reports again soon."""
+        self.was_taken_for_dead = True
+        for future in self.futures:
+            future.work.may_be_cancelled |= not (future.work.options.detached or future.work.options.key)
+        if (ingress := self.world.ingress).is_up:
+            ingress.handler.programs.closed(self._connection, self.world.now)
+
+    # --- Connection and Presence ---
+
+    def call_later(self, delay_s: float, act: Callable[[], None]) -> None:
+        self.after(delay_s, act)
+
+    def is_in_callback(self) -> bool:
+        return True
+
+    def send_request(
+        self, port: int, parts: list[bytes], what: str, timeout_s: float, on_reply: OnReply
+    ) -> None:
+        ingress, number = self.world.ingress, self._expect(what, timeout_s, on_reply)
+        peer = self, [self.id.encode(), number, b""], True
+        self.send(ingress, ingress.on_request, _METHODS[parts[1]], parts[0], peer)
+
+    def report(self, timeout_s: float, on_reply: OnReply) -> None:
+        ingress, number = self.world.ingress, self._expect("report", timeout_s, on_reply)
+
+        def on_report() -> None:
+            ingress.handler.on_program(self.id, self.reply_to, "", self._connection, self.world.now)
+            ingress.reply((self, [b"", number, b""], True), OK)
+
+        self.send(ingress, on_report, port="presence", is_lossy=False)
+
+    def _expect(self, what: str, timeout_s: float, on_reply: OnReply) -> bytes:
+        number = next(self._numbers).to_bytes(len(ACCEPTED), "little")
+        self._requests[number] = on_reply
+        self.after(timeout_s, self._time_out, number, what)
+        return number
+
+    def _time_out(self, number: bytes, what: str) -> None:
+        if (on_reply := self._requests.pop(number, None)) is not None:
+            on_reply(TimedOutError(what))
+
+    def on_reply(self, number: bytes, reply: Reply) -> None:
+        numbers, reply = (reply.body, OK) if number == ACCEPTED else (number, reply)
+        for at in range(0, len(numbers), len(ACCEPTED)):
+            if (on_reply := self._requests.pop(numbers[at : at + len(ACCEPTED)], None)) is not None:
+                on_reply([reply.body, reply.reason.encode()])
+
+    def on_message(self, parts: tuple[bytes, ...]) -> None:
+        if self.is_up:
+            self.on_result(parts[0].decode(), parts[1])
+
+    def without_files(self, header: Header, arguments: bytes) -> bytes:
+        return arguments_of(self.world.work_in(arguments), False).SerializeToString()
+
+
+class OriginalProgram(Process):
+    """It reads the results of its accepted calls from the store."""
+
+    is_ours = False
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.accepted: dict[str, Work] = {}
+        """By the key of the result."""
+        self.start()
+
+    @property
+    def is_settled(self) -> bool:
+        return all(key in self.world.store.values for key in self.accepted)
+
+    def call(self, work: Work) -> None:
+        given, ingress = arguments_of(work, False), self.world.ingress
+        call: cb.DagCall | cb.FunctionCall
+        if isinstance(given, cb.DagCall):
+            call, method = given, "on_dag_call"
+            call.name, call.output_key = work.name, work.result_key
+            if work.continuation:
+                call.continuation.name, call.continuation.call.output_key = work.continuation, work.result_key
+        else:
+            call = cb.FunctionCall(name=work.name, arguments=given, response_key=work.result_key)
+            method = "on_call"
+        peer = self, [b"original", work.token.encode(), b""], False
+        self.send(ingress, ingress.on_request, method, call.SerializeToString(), peer, is_lossy=False)
+
+    def on_reply(self, token: bytes, reply: Reply) -> None:
+        if (response := cb.GenericResponse.FromString(reply.body)).success:
+            self.world.seen["an original client's call is accepted"] += 1
+            self.accepted[response.response_id] = self.world.works[token]

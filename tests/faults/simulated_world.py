@@ -1,0 +1,279 @@
+"""What the simulation of faults runs in: time, processes, the network, the store, and the work of calls."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import random
+import re
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from ray_sched.client.options import Options
+from ray_sched.kvs.lattices import LWW
+from ray_sched.sim.clock import Clock
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.dags import dag
+
+Act = Callable[..., Any]
+
+DELAY_S: Final = 0.002
+"""Mean time that a message takes."""
+LATE_S: Final = 1.5
+"""How late a message may be. Later messages on the same connection wait behind it."""
+RECONNECT_S: Final = 0.25
+INVALID: Final = b"invalid"
+
+DAGS: Final = {
+    each.name: each
+    for each in (
+        dag("chain", "f->g->h"),
+        dag("diamond", "f->g->k", "f->h->k"),
+        dag("fork", "f->g", "f->h"),
+        dag("race", "f->g->m", "f->h->m"),
+        dag("pinned", "p->q"),
+        dag("next chain", "u->v"),
+        dag("next diamond", "u->v->x", "u->w->x"),
+    )
+}
+_multiexec = next(function for function in DAGS["race"].functions if function.name == "m")
+_multiexec.type = cb.MULTIEXEC
+_multiexec.invalid_results.append(INVALID)
+PINNED: Final = ("p", "q")
+"""The functions that an original executor holds."""
+RESULTS: Final = {
+    "f": ["f(_)"],
+    "chain": ["h(g(f(_)))"],
+    "diamond": ["k(g(f(_)),h(f(_)))"],
+    "fork": ["g(f(_))", "h(f(_))"],
+    "race": ["m(g(f(_)))", "m(h(f(_)))"],
+    "pinned": ["q(p(_))"],
+    "next chain": ["v(u(_))"],
+    "next diamond": ["x(v(u(_)),w(u(_)))"],
+    "": ["_"],
+}
+"""A function returns its name and its arguments as text. So a result shows how it was computed."""
+
+
+class ViolationError(AssertionError):
+    """A guarantee does not hold."""
+
+
+def require(holds: object, rule: str, *about: object) -> None:
+    if not holds:
+        raise ViolationError(f"{rule}: {about}")
+
+
+@dataclass(eq=False, repr=False)
+class Work:
+    """What a call does. Calls with the same key share it. Its `token` is in all arguments and results."""
+
+    token: str
+    name: str
+    """Of the function or DAG."""
+    continuation: str
+    options: Options
+    run_s: float
+    bad_function: str
+    failures: int
+    """So many runs of `bad_function` fail."""
+    failure: str
+    """KeyError, ValueError, crash or hang."""
+    invalid: str
+    """The functions whose results make that of the MULTIEXEC function invalid."""
+    is_stream: bool
+    has_files: bool
+    result_key: str
+    starts: Counter[str] = field(default_factory=Counter)
+    """By function."""
+    keys_freed: int = 0
+    """How often its key became free, so that it may run again."""
+    may_be_cancelled: bool = False
+    are_files_gone: bool = False
+    was_handed_over: bool = False
+    is_overwritten: bool = False
+    """Whether its program has put another value at `result_key`."""
+    endings: list[bytes] = field(default_factory=list)
+    """The answers with which the Ingress has ended its calls."""
+
+    def __repr__(self) -> str:
+        shown = {name: value for name, value in vars(self).items() if value and name != "endings"}
+        return str(shown | {"options": " ".join(str(self.options.message()).split())})
+
+    def start(self, function: str) -> str:
+        """Count a run, and return how it fails; "" if it does not."""
+        self.starts[function] += 1
+        most = (self.options.retries + 1) * (1 + self.keys_freed) * (2 if function == "m" else 1)
+        require(self.starts[function] <= most, "no call runs more often than its options allow", self)
+        return (
+            self.failure if function == self.bad_function and self.starts[function] <= self.failures else ""
+        )
+
+    def is_right(self, result: bytes) -> bool:
+        firsts = [each for each in RESULTS[self.name] if self.name != "race" or each[2] not in self.invalid]
+        right = [then.replace("_", first) for first in firsts for then in RESULTS[self.continuation]]
+        return cb.Value.FromString(result).body.decode().replace(self.token, "_") in right
+
+
+def result_of(function: str, arguments: Sequence[cb.Value]) -> cb.Value:
+    given = b",".join([each.body or each.shared.encode() for each in arguments])
+    return cb.Value(body=b"%s(%s)" % (function.encode(), given))
+
+
+class Process:
+    """Its timers end with it."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.is_up = self.has_vanished = False
+        self.life = 0
+        """Changes with each start and each end."""
+        self.cut_until = 0.0
+        """Until then messages from and to it wait."""
+
+    def start(self) -> None:
+        self.is_up = True
+        self.life += 1
+
+    def kill(self) -> None:
+        self.is_up = False
+        self.life += 1
+        for link in self.world.links.values():
+            if self in (link.sender, link.receiver) and (link.is_orphan or self is link.sender):
+                if self is link.receiver or self.world.rng.random() < 0.5:
+                    link.messages.clear()
+            elif self is link.receiver and self.world.rng.random() < 0.5:  # else the next process gets them
+                link.messages.clear()
+
+    def break_connections(self) -> None:
+        for link in self.world.links.values():
+            if link.is_lossy and self in (link.sender, link.receiver):
+                link.messages.clear()
+
+    def after(self, delay_s: float, act: Act, *arguments: Any) -> None:
+        self.world.after(delay_s, self._if_alive, self.life, act, arguments)
+
+    def every(self, period_s: float, act: Act) -> None:
+        def again() -> None:
+            self.after(period_s, again)
+            act()
+
+        self.after(period_s * self.world.rng.random(), again)
+
+    def turn(self, act: Act, *arguments: Any) -> None:
+        """Handle a message or a timer."""
+        act(*arguments)
+
+    def send(self, to: Process, act: Act, *arguments: Any, port: str = "", is_lossy: bool = True) -> None:
+        """Let the receiver call `act`. The original protocol has no remedy for losses, so it gets none."""
+        world, rng = self.world, self.world.rng
+        if (link := world.links.get(key := (self, self.life, to, port, is_lossy))) is None:
+            link = world.links[key] = Link(self, to, is_lossy)
+        at, copies = world.now + rng.expovariate(1 / DELAY_S), 1
+        if world.fault_rate and (chance := rng.random() / world.fault_rate) < 3:
+            if chance < 1:
+                at += rng.random() * LATE_S
+            elif is_lossy:
+                copies = 0 if chance < 2 else 2
+                world.seen["a message is repeated" if copies else "a message is lost"] += 1
+        link.messages += [(at, act, arguments)] * copies
+        if not link.is_busy:
+            link.is_busy = True
+            world.at(at, link.deliver)
+
+    def _if_alive(self, life: int, act: Act, arguments: tuple[Any, ...]) -> None:
+        if life == self.life:
+            self.turn(act, *arguments)
+
+
+class Link:
+    """The connection from one process to a port of another one. It keeps the order of messages."""
+
+    def __init__(self, sender: Process, receiver: Process, is_lossy: bool) -> None:
+        self.sender, self.receiver, self.is_lossy = sender, receiver, is_lossy
+        self.messages: deque[tuple[float, Act, tuple[Any, ...]]] = deque()
+        self.is_busy = False
+        self._life = sender.life
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether the sender has ended. What it has sent may still arrive."""
+        return self._life != self.sender.life
+
+    def deliver(self) -> None:
+        world, receiver = self.sender.world, self.receiver
+        while self.messages:
+            at = max(self.messages[0][0], self.sender.cut_until, receiver.cut_until)
+            if not receiver.is_up and (receiver.has_vanished or self.is_orphan):
+                self.messages.clear()
+            elif at > world.now or not receiver.is_up:
+                world.at(at if at > world.now else world.now + RECONNECT_S, self.deliver)
+                return
+            else:
+                _, act, arguments = self.messages.popleft()
+                receiver.turn(act, *arguments)
+        self.is_busy = False
+
+
+class Store:
+    """The key-value store, with the methods of `KvsClient` that a client's calls need."""
+
+    def __init__(self, world: World) -> None:
+        self.values: dict[str, bytes] = {}
+        self.down_until = 0.0
+        """Until then the writes of the Ingress wait."""
+        self._world = world
+        self._readers = defaultdict[str, list[concurrent.futures.Future[LWW]]](list)
+
+    def put(self, key: str, value: bytes) -> None:
+        self.values[key] = value
+        for reader in self._readers.pop(key, ()):
+            self._world.after(DELAY_S, reader.set_result, LWW(1, value))
+
+    def get(self, key: str) -> LWW | None:
+        return LWW(1, self.values[key]) if key in self.values else None
+
+    def get_many(self, keys: Sequence[str]) -> dict[str, LWW | None]:
+        return {key: self.get(key) for key in keys}
+
+    def get_future(self, key: str, wait_s: float) -> concurrent.futures.Future[LWW]:
+        self._readers[key].append(reader := concurrent.futures.Future[LWW]())
+        if key in self.values:
+            self.put(key, self.values[key])
+        return reader
+
+
+class World(Clock):
+    """It also stands in for the module `time`."""
+
+    UNIX_OFFSET_S: Final = 1.7e9
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(1000.0)
+        self.rng = random.Random(seed)
+        self.fault_rate = 0.0
+        """The share of messages that are late. As many are lost, and as many repeated."""
+        self.links: dict[object, Link] = {}
+        self.store = Store(self)
+        self.works: dict[bytes, Work] = {}
+        self.seen: Counter[str] = Counter()
+        """What has happened, and how often."""
+        self.ingress: Any = None
+        self.executors: dict[tuple[str, int], Any] = {}
+        self.callers: dict[str, Any] = {}
+        """By the address at which they take answers."""
+
+    def work_in(self, data: bytes) -> Work:
+        token = _TOKEN.search(data)
+        assert token is not None, data
+        return self.works[token[0]]
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def time(self) -> float:
+        return self.now + self.UNIX_OFFSET_S
+
+
+_TOKEN: Final = re.compile(rb"<work \d+>")
