@@ -197,16 +197,17 @@ def busy_times(host: str, row: Busy, seconds: float) -> float:
     with ray_sched.connect(host) as client:
         nap = client.function(lambda seconds: (os.getpid(), sleep(seconds)[1]))
 
-        def one_round(each: int) -> tuple[int, float]:
+        def one_round(each: int) -> tuple[set[int], float]:
             began = time.monotonic()
             calls = [nap(row.call_s) for _ in range(each * row.executors)]
             pids, took = zip(*(call.result(START_S) for call in calls), strict=True)
-            return len({*pids}), (time.monotonic() - began) / (sum(took) / row.executors)
+            return {*pids}, (time.monotonic() - began) / (sum(took) / row.executors)
 
-        deadline = time.monotonic() + START_S
-        while (count := one_round(5)[0]) < row.executors:
+        deadline, used = time.monotonic() + START_S, set[int]()
+        while len(used := used | one_round(2)[0]) < row.executors:
             if time.monotonic() > deadline:
-                raise RuntimeError(f"only {count} of {row.executors} executors run calls")
+                raise RuntimeError(f"only {len(used)} of {row.executors} executors run calls")
+            time.sleep(1.0)  # the others start faster meanwhile
         each = math.ceil(seconds / ROUNDS / row.call_s)
         return statistics.median(one_round(each)[1] for _ in range(ROUNDS))
 
