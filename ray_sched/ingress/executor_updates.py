@@ -90,6 +90,8 @@ class ExecutorUpdates:
         self.is_restored = True
         for address in self._ended:
             self._owner.handed_over.on_executor_ended(address, now)
+        for address in sorted(self._owner.handed_over.executors() - self._table.executors.keys()):
+            self._silent[address] = now  # it may have gone while no Ingress was there
         for address in sorted({*self._table.ours, *self._owner.sessions.by_address}):
             self._owner.sessions.ask_for_status(address)
 

@@ -47,6 +47,9 @@ class HandedOver:
         call.holds -= 1
         return True
 
+    def executors(self) -> set[Address]:
+        return {address for call in self._calls for address in call.detail[0]}
+
     def on_executor_ended(self, address: Address, now: float) -> None:
         self._fail(lambda call: address in call.detail[0], EXECUTOR_ENDED, now)
 
