@@ -80,7 +80,11 @@ class StoredResults:
 def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
     """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
     cause = value.error.cause
-    if call.failures >= call.options.retries or not isinstance(refused, ExecutionError):
+    if (
+        value.error.is_final
+        or call.failures >= call.options.retries
+        or not isinstance(refused, ExecutionError)
+    ):
         return False
     if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
         return cause == cb.RemoteError.EXECUTOR_DIED

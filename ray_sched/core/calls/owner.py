@@ -79,6 +79,7 @@ LONGEST_PAUSE_S: Final = 10.0
 ARGUMENTS_S: Final = 600.0
 """Time that a client has to send arguments again. It may be busy, or have ended."""
 SUCCEEDED: Final = pb.Outcome.DONE, ""
+IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
 NOT_SHARED: Final = "has arguments in shared memory that its executor cannot read"
 
 Refusals = list[tuple[str, RaySchedError]]
@@ -485,6 +486,8 @@ class CallOwner:
                 self._hold(call, RETRY, (PAUSE, now + pause_s(call.failures + 1, self._rng), error), now)
                 return
             kind = pb.Outcome.FAILED
+        if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
+            value += IS_FINAL
         is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
         self._end(call, kind, error, (value, 0, b"") if is_long else value, now)
 
