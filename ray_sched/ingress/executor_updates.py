@@ -63,6 +63,8 @@ class ExecutorUpdates:
         """Whether the owner has the calls of an earlier process. Executors repeat what they report before."""
         self._ended: set[Address] = set()
         """The executors that have ended before that."""
+        self._verdicts: dict[Address, int] = {}
+        """The processes whose deaths Ray has reported before that."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
 
@@ -88,6 +90,8 @@ class ExecutorUpdates:
     def on_restored(self, now: float) -> None:
         """The owner has the calls of an earlier process."""
         self.is_restored = True
+        for address, pid in self._verdicts.items():
+            self._owner.sessions.on_died(address, pid, now)
         for address in self._ended:
             self._owner.handed_over.on_executor_ended(address, now)
         for address in sorted(self._owner.handed_over.executors() - self._table.executors.keys()):
@@ -218,6 +222,8 @@ class ExecutorUpdates:
             self._owner.sessions.on_alive(address, now)  # the successor gets a whole time-out
         elif not will_restart or executor is None or len(executor.runs) <= 1:
             self._owner.sessions.on_died(address, pid, now)
+            if not self.is_restored:
+                self._verdicts[address] = pid
         if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
             executor.awaiting_status = (
                 True  # the next process was faster than Ray: only the Policy starts anew

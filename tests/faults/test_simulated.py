@@ -60,6 +60,11 @@ def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(s
             simulate(seed, (record, is_written))
 
 
+@pytest.mark.parametrize("seed", [979, 1227, 4043])
+def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
+    simulate(seed)
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = simulate(SEED), simulate(SEED)
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)
