@@ -19,7 +19,7 @@ from ray_sched.code import process_objects
 from ray_sched.config import Config
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.executor.process import child_processes, memory_guard
+from ray_sched.executor.process import child_processes, event_loops, memory_guard
 from ray_sched.journal.runtime_folder import runtime_folder
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
@@ -65,6 +65,7 @@ class ExecutorActor:
             process_objects.watch()
             if not local_mode.is_on():
                 child_processes.prepare()
+                event_loops.prepare()
                 folder = runtime_folder(self._config.executor.runtime_dir)
                 threading.Thread(
                     target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True

@@ -1,0 +1,26 @@
+"""Lets `asyncio.get_event_loop()` work in functions, as it does in a worker of the standard library's pool.
+
+Python makes a loop on demand only for the main thread, in which no function runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from ray_sched.runtime import nesting
+
+
+class _Policy(asyncio.DefaultEventLoopPolicy):
+    def get_event_loop(self) -> asyncio.AbstractEventLoop:
+        if nesting.caller.get() is None:
+            return super().get_event_loop()
+        with contextlib.suppress(RuntimeError):
+            if not (loop := super().get_event_loop()).is_closed():  # by an earlier call, of any program
+                return loop
+        self.set_event_loop(loop := self.new_event_loop())
+        return loop
+
+
+def prepare() -> None:
+    asyncio.set_event_loop_policy(_Policy())
