@@ -414,11 +414,16 @@ class OwnFile:
 
     def __init__(self, name: str, written: Any = None) -> None:
         """`written` is the object in the file."""
-        weakref.finalize(self, remove, name)
+        weakref.finalize(self, _remove_in, os.getpid(), name)
         self.size = size(name)
         if type(written).__module__ == "numpy":
             with contextlib.suppress(TypeError, AttributeError):  # a view of bytes, or no array
                 sources[name] = weakref.ref(written if written.base is None else written.base)
+
+
+def _remove_in(pid: int, name: str) -> None:
+    if os.getpid() == pid:  # and not in a fork, whose parent still needs the file
+        remove(name)
 
 
 def size(name: str) -> int:

@@ -8,13 +8,15 @@ import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from ray_sched.client import tracing
+from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.dags import RemoteDag
-from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.functions import RemoteFunction, apply, plain
 from ray_sched.client.future import Future
-from ray_sched.client.mapping import MapOptions, with_progress
+from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import Continuation, check_consistency, check_replicas
@@ -23,9 +25,10 @@ from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
-from ray_sched.code.captured import Captured
+from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
 from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.errors import NotRunningError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import check_name
@@ -35,6 +38,19 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+_WITHOUT_OBJECTS: Final = frozenset((FunctionType, type, str, RemoteFunction, RemoteDag))
+"""Other callables, such as methods and partial functions, are pickled with objects."""
+_SEQUENCES: Final = (list, tuple, range)
+
+
+def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
+    """Return whether a callable and its arguments need one pickle, as in `submit(model.step,
+    model.weights)`."""
+    if CONSTANTS.issuperset(map(type, arguments)) or is_imported(function):
+        return False
+    return 0 in aliases_in((function, *arguments)).joined
 
 
 class OwnGroup(Protocol):
@@ -83,7 +99,7 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`
     block waits for all calls. Threads can share a client. Functions can use it, too: on an executor, it is
-    connected to the executor's scheduler. After a fork, connect again.
+    connected to the executor's scheduler. After a fork, it connects again by itself.
 
     Every method raises `TimedOutError` if the scheduler does not reply in time. It may have carried out the
     request. Invalid arguments raise `BadMessageError`, or `InvalidDagError`, before anything is sent.
@@ -120,13 +136,16 @@ class Client(StoredValues, concurrent.futures.Executor):
         self._closures = Closures(self)
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
+        """Those that have calls to make."""
+        self._maps_lock = threading.Lock()
+        self.calls.before_exit = self._before_exit
         self.group: OwnGroup | None = None
         """The group that `ray_sched.start` has started for this client."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
             raise TypeError("this client cannot be sent: use ray_sched.connect() in the function")
-        return self._reopen, (self._connection.host, self._timeout_s)
+        return self._reopen, (self._host, self._timeout_s)
 
     # --- functions ---
 
@@ -231,6 +250,8 @@ class Client(StoredValues, concurrent.futures.Executor):
             assert client.submit(pow, 2, 10).result() == 1024
             ```
         """
+        if type(fn) not in _WITHOUT_OBJECTS and _shares_objects(fn, (*args, *kwargs.values())):
+            fn, args = apply, (fn, *args)
         may_split = self.has_only_ours and not kwargs and tracing.current() is None
         if may_split and (parts := self._closures.split(fn)) is not None:
             fn, args = parts[0], (parts[1], *args)
@@ -245,6 +266,7 @@ class Client(StoredValues, concurrent.futures.Executor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
+        buffersize: int | None = None,
         progress: bool = False,
         errors: Literal["raise"] = "raise",
     ) -> Iterator[R]: ...
@@ -275,18 +297,21 @@ class Client(StoredValues, concurrent.futures.Executor):
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int = 1,
+        buffersize: int | None = None,
         progress: bool = False,
         errors: str = "raise",
     ) -> Iterator[Any]:
         """Call a function for each item on the executors, and return an iterator over the results, in order.
 
-        The calls start at once. Of very many calls, a limited number is in flight.
+        The calls start at once, and get the values that the program has now. Only an iterator with more than
+        10,000 items, or 256 MB, is read further when you take results. So it may be endless.
 
         Args:
             fn: Any function.
             *iterables: Its arguments: one iterable for each parameter.
             timeout: Seconds from now after which a missing result raises `TimedOutError`; None for no limit.
             chunksize: Has no effect. Calls share messages automatically.
+            buffersize: Read only so many items ahead of the results that you have taken.
             progress: Show a bar with the number of results.
             errors: With "return", a call that fails has its error in the place of its result. By default, the
                 first error is raised. It names the item.
@@ -296,13 +321,26 @@ class Client(StoredValues, concurrent.futures.Executor):
             assert list(client.map(abs, [-1, 2, -3])) == [1, 2, 3]
             ```
         """
-        remote, items = self._remote(fn), zip(*iterables, strict=False)
+        remote, call_many = self._remote(fn), None
         if tracing.current() is not None:
-            return iter([remote(*item) for item in items])
-        mapped = MappedCalls(remote, items, errors, timeout)
-        self._maps = [each for each in (*self._maps, mapped) if not each.is_done]
+            return iter([remote(*item) for item in zip(*iterables, strict=False)])
+        if isinstance(remote, RemoteFunction):
+            is_brief = any(type(each) in _SEQUENCES and not each[BLOCK:] for each in iterables)  # type: ignore[index]
+            remote = remote.fixed(is_brief)
+            call_many = remote.call_many
+            if type(fn) not in _WITHOUT_OBJECTS:
+                remote = partial(self._call_item, fn, remote)
+        mapped = MappedCalls(remote, iterables, call_many, errors=errors, timeout_s=timeout, ahead=buffersize)
+        if not mapped.is_sent:
+            with self._maps_lock:
+                self._maps = [each for each in (*self._maps, mapped) if not each.is_sent]
         results = mapped.results()
         return with_progress(results, iterables) if progress else results
+
+    def _call_item(self, fn: Any, remote: Callable[..., Future[Any]], *item: Any) -> Future[Any]:
+        if _shares_objects(fn, item):
+            remote, item = self._latest_functions.of(apply), (fn, *item)
+        return remote(*item)
 
     def cancel(self, id: str, *, force: bool = True, timeout_s: float | None = None) -> bool:
         """Cancel any call by its id, also one of another program. That program gets `CallCancelledError`.
@@ -491,10 +529,13 @@ class Client(StoredValues, concurrent.futures.Executor):
             wait: Wait until all calls are done. Otherwise a thread does.
             cancel_futures: Cancel the calls that no executor has yet.
         """
+        if not self.is_connected:
+            self.close()
+            return
         if cancel_futures:
             for mapped in self._maps:
                 mapped.stop()
-            for future in self.calls.unfinished():
+            for future in reversed(self.calls.unfinished()):  # or later ones take the places of earlier ones
                 future.cancel()
         self._is_shut_down = not self.is_shared
         if wait:
@@ -506,15 +547,36 @@ class Client(StoredValues, concurrent.futures.Executor):
         if not self.is_shared:
             self.calls.close_streams()  # they would wait for their readers
         for mapped in self._maps:
-            mapped.wait()
+            mapped.send_all()
         concurrent.futures.wait(self.calls.unfinished())
         self.close()
+
+    def _before_exit(self) -> None:
+        for mapped in self._maps:
+            mapped.on_exit()
+        if self.group is not None:  # it ends with this program
+            self.calls.close_streams()
+            while unfinished := self.calls.unfinished():  # callbacks may make further calls
+                concurrent.futures.wait(unfinished)
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._maps, self._maps_lock = [], threading.Lock()
+        self._latest_functions = LatestFunctions(self._unnamed)
+
+    def _take_over(self, new: Any) -> None:
+        super()._take_over(new)
+        self.calls.before_exit = self._before_exit
 
     def close(self) -> None:
         """Close the client at once. Futures without a result raise `NotRunningError`."""
         if self.is_shared:
             return
-        self._is_shut_down = True
+        self._is_shut_down, self.connect_again = True, None
+        if not self.is_connected:  # the connection is that of the parent process
+            return
+        for mapped in self._maps:
+            mapped.stop(NotRunningError("the client was closed before all calls of the map were made"))
         self._shared.close()
         self.calls.close()
         self._connection.close()
@@ -527,7 +589,9 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         """Wait for all calls. If an error ends the block, cancel those that no executor has yet."""
-        if error is not None and not self.is_shared:
+        if error is not None and not self.is_shared and self.is_connected:
+            for mapped in self._maps:
+                mapped.stop()
             self.calls.cancel_all()
             self.close()
         else:

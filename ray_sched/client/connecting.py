@@ -6,6 +6,7 @@ import os
 import socket
 import threading
 import time
+from functools import partial
 from typing import Final
 
 from ray_sched import pickling
@@ -119,6 +120,7 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
         reopen=reconnect,
     )
     client.calls.shows_prints = True
+    client.connect_again = partial(_connected, host, local_ip, kvs_ports, own_keys, timeout_s)
     client.has_only_ours = ONLY_OURS in (group or "").split() and not client.is_original
     if client.has_only_ours and own_keys is None and not relay_port:
         client.calls.large_values.allow_transfers(local_ip)

@@ -168,7 +168,7 @@ class RemoteDag(Generic[P, R]):
             raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
         return RemoteDag(self._client, self._registration, self._options.changed(changes))
 
-    def __call__(self, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+    def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the DAG."""
         registration = self._registration
         if tracing.current() is not None:  # the functions of this DAG become a part of the other one

@@ -33,10 +33,10 @@ T = TypeVar("T")
 def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function as executors call it: with a library before the arguments."""
 
-    def ray_sched_call(library: object, *args: Any, **keywords: Any) -> Any:
+    def ray_sched_call(library: object, /, *args: Any, **keywords: Any) -> Any:
         return function(*args, **keywords)
 
-    def ray_sched_begin(library: object, *args: Any, **keywords: Any) -> Any:
+    def ray_sched_begin(library: object, /, *args: Any, **keywords: Any) -> Any:
         if not hasattr(library, "completed"):
             raise RuntimeError("an original executor runs neither generators nor async functions")
         return function(*args, **keywords)
@@ -48,6 +48,17 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     call.function = function  # for its signature
     return by_value(call, plain, function)
 
+
+def apply(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
+    """Call a function that has to be in one pickle with its arguments."""
+    return function(*args, **keywords)
+
+
+def _apply(_: None) -> Any:
+    return apply
+
+
+by_value(apply, _apply, None)
 
 # --- in the client ---
 
@@ -84,6 +95,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """`function` is the Python function, if it is known."""
         self._client = client
         self._name = name
+        self._body = b""
         self._consistency = consistency
         self._options = options
         self._register = name.register if isinstance(name, Registration) else None
@@ -139,7 +151,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             self._client, self._name, self._consistency, options=options, function=self.function
         )
 
-    def __call__(self, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+    def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the function on an executor."""
         if (trace := tracing.current()) is not None:
             if self.function is None:
@@ -148,11 +160,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                     self._options = replace(self._options, executor=kind)
             step: Any = trace.add(self, args, keywords)
             return step  # type: ignore[no-any-return]
-        if keywords:
-            return self._call(*self._by_position(args, keywords))
-        return self._call(args)
+        return self._call(args, keywords)
 
-    def stream(self: RemoteFunction[P, list[T]], *args: P.args, **keywords: P.kwargs) -> Stream[T]:
+    def stream(self: RemoteFunction[P, list[T]], /, *args: P.args, **keywords: P.kwargs) -> Stream[T]:
         """Call a generator on an executor, and return its items as they come.
 
         Example:
@@ -162,7 +172,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             ```
         """
         items = self._client.calls.new_items()
-        self._call(*self._by_position(args, keywords), items=items)
+        self._call(args, keywords, items=items)
         return Stream(items)
 
     def call(
@@ -192,8 +202,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         items: Items | None = None,
     ) -> Future[R]:
         client = self._client
+        in_position = self._in_position(args, keywords or {}) if keywords or items is not None else ()
         try:
-            name, body = (self._name, b"") if isinstance(self._name, str) else self._name.for_call()
+            name, body = (self._name, self._body) if isinstance(self._name, str) else self._name.for_call()
         except RaySchedError as error:
             if isinstance(error, ValueError) or items:  # a mistake of the caller, or it gets no future
                 raise
@@ -212,19 +223,51 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             register=self._register,
             items=items,
             function=body,
+            in_position=in_position,
         )
 
-    def _by_position(self, args: Any, keywords: Any) -> tuple[Sequence[Any], dict[str, Any]]:
-        """Return arguments by position where possible, and the others by name. Raises TypeError."""
+    def fixed(self, is_brief: bool) -> RemoteFunction[P, R]:
+        """Return the function as it is now, whatever the program changes later. For `Client.map`.
+
+        With `is_brief`, it gets so few calls that it can travel in them. Raises as `name` does.
+        """
+        if isinstance(self._name, str):
+            return self
+        name, body = self._name.for_call() if is_brief else (self._name.register(), b"")
+        options = self._options
+        if options.key is not None:
+            options = replace(options, fingerprint=self._name.fingerprint)
+        fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
+        fixed._body, fixed._register = body, self._register
+        return fixed
+
+    def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
+        """Call a `fixed` function once for each item: see `Calls.call_many`."""
+        return self._client.calls.call_many(
+            self.name,
+            items,
+            options=self._options,
+            consistency=self._consistency,
+            timeout_s=self._client.timeout_or_default(None),
+            register=self._register,
+            function=self._body,
+        )
+
+    def _in_position(self, args: Sequence[Any], keywords: dict[str, Any]) -> Sequence[str]:
+        """Return the keywords that could be given by position, in that order. Raises TypeError."""
         if not callable(self.function):
-            return args, keywords
-        library = () if self.is_plain else (None,)
+            return ()
+        given, name = args if self.is_plain else (None, *args), qualified_name(self.function)
         try:
             signature = inspect.signature(self.function)
+            try:
+                bound = bind(name, signature, given, keywords)
+            except TypeError:  # a decorator may take other arguments than the function that it wraps
+                bind(name, inspect.signature(self.function, follow_wrapped=False), given, keywords)
+                return ()
         except ValueError:  # some builtin functions have no signature
-            return args, keywords
-        bound = bind(qualified_name(self.function), signature, (*library, *args), keywords)
-        return bound.args[len(library) :], bound.kwargs
+            return ()
+        return [*signature.parameters][len(given) : len(bound.args)]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _remote_function, (self._client, self.name, self._consistency, self._options)

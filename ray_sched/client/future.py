@@ -65,6 +65,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     # Few futures need lists for these, and each object makes garbage collection slower.
     _done_callbacks: Any = ()
     _waiting: Any = ()
+    argument_bytes = 0
+    """The size of the call's arguments, unless they are only numbers and short texts."""
 
     def __init__(
         self,
@@ -120,6 +122,19 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                 self._condition.notify_all()
                 return
         super().set_result(result)
+        # Only reading the result shows whether it is an error.
+        if any(getattr(waiter, "stop_on_exception", False) for waiter in [*self._waiting]):
+            if callable(result):  # it waits for the store, which this thread must not
+                threading.Thread(target=self._wake_if_failed, name="result", daemon=True).start()
+            else:
+                self._wake_if_failed()
+
+    def _wake_if_failed(self) -> None:
+        """End each `concurrent.futures.wait` for the first exception."""
+        if self.exception() is not None:
+            for waiter in [*self._waiting]:
+                if getattr(waiter, "stop_on_exception", False):
+                    waiter.event.set()
 
     @property
     def why(self) -> str:
@@ -143,7 +158,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             NotRunningError: The client was closed.
             CancelledError: The call was cancelled.
         """
-        value, error = self._wait_for_outcome(timeout)
+        value, error = self.outcome(timeout)
         if error is not None:
             raise error
         result: R = value
@@ -165,7 +180,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             TimedOutError: There is no result yet.
             CancelledError: The call was cancelled.
         """
-        return self._wait_for_outcome(timeout)[1]
+        return self.outcome(timeout)[1]
 
     def done(self, timeout_s: float = 0.0) -> bool:
         """Return whether the call has a result or an error. Wait for it for up to `timeout_s` seconds."""
@@ -250,13 +265,16 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         result: bytes | Lattice = received() if callable(received) else received
         return result
 
-    def _wait_for_outcome(self, timeout: float | None) -> tuple[Any, BaseException | None]:
+    def outcome(self, timeout: float | None = None) -> tuple[Any, BaseException | None]:
+        """Return the result and None, or None and the error. Waits and raises as `exception` does."""
         if self._outcome is None:
             error = self._exception if self._state == FINISHED else self._wait(timeout)
             try:
                 self._outcome = self._decode(self._received()) if error is None else (None, error)
             except (KeyMissingError, NotRunningError) as missing:  # the store does not have it
                 self._outcome = None, missing
+            except Exception as failure:  # asyncio would wait forever if `exception` raised it
+                return None, failure  # the next attempt may succeed
         return self._outcome
 
     def _decode(self, received: bytes | Lattice) -> tuple[Any, BaseException | None]:

@@ -1,6 +1,11 @@
-"""`Client.map`: many calls of one function, of which a limited number is in flight.
+"""`Client.map`: many calls of one function. Each item is a call like any other.
 
-Each item is a call like any other. They share messages as all calls do that are made together.
+A call gets the values that the program had when it called `map`, and only the program's own threads read its
+iterables. When the calls are made depends on the iterables:
+
+- Ranges, and copies of lists of numbers and texts, cannot change. Their calls are made when earlier ones end.
+- For other collections, all calls are made at once.
+- An iterator may be endless. It is read a limited number of items ahead of the results that were taken.
 """
 
 from __future__ import annotations
@@ -9,30 +14,35 @@ import concurrent.futures
 import contextvars
 import itertools
 import operator
-import queue
+import os
 import reprlib
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple, TypedDict, TypeVar
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any, Final, TypedDict, TypeVar
 
-from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
-from ray_sched.errors import (
-    BadMessageError,
-    TimedOutError,
-)
+from ray_sched.code.captured import CONSTANTS
+from ray_sched.errors import BadMessageError, NotRunningError
+from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import RemoteTraceback
 
 T = TypeVar("T")
 
-MOST_IN_FLIGHT: Final = 10_000
-"""Calls without a result."""
+MOST_AHEAD: Final = 10_000
+"""Items of an iterator whose results the program has not taken; and calls in flight for constant items."""
+MOST_AHEAD_BYTES: Final = 1 << 28
+"""The same for the arguments from an iterator..."""
+LEAST_AHEAD: Final = 16
+"""...which holds from this number of items on."""
 MOST_UNREAD: Final = 100_000
-"""Results that wait for the program, once it has begun to read them."""
-SENT_AT_ONCE: Final = 16
-"""Calls that the program's own thread sends."""
+"""Results for constant items that wait for the program, once it has begun to take them."""
+BLOCK: Final = 200
+"""Constant items whose calls are made together. When the last of these calls ends, the next block follows."""
 
 Item = tuple[Any, ...]
 """The arguments of one call."""
@@ -43,163 +53,238 @@ class MapOptions(TypedDict, total=False):
 
     timeout: float | None
     chunksize: int
+    buffersize: int | None
     progress: bool
 
 
-class _Call(NamedTuple):
-    """The call for one item."""
-
-    item: Item
-    future: concurrent.futures.Future[Any]
+CallMany = Callable[[Sequence[Item]], "list[Future[Any]] | None"]
+"""Makes the calls for constant items faster than single calls do; returns None if it cannot."""
 
 
 class Mapping:
-    """The calls of one `Client.map`. A thread sends all but the first ones."""
+    """The calls of one `Client.map`. Thread-safe.
+
+    Args:
+        call_many: Only for a function that cannot change any more, so that any thread may call it.
+        timeout_s: All results must be there so many seconds from now.
+        ahead: Treat all iterables as iterators, and read them so many items ahead.
+    """
 
     def __init__(
         self,
         function: Callable[..., Future[Any]],
-        arguments: Iterable[Item],
+        iterables: Sequence[Iterable[Any]],
+        call_many: CallMany | None = None,
+        *,
         errors: str = "raise",
         timeout_s: float | None = None,
+        ahead: int | None = None,
     ) -> None:
-        """All results must be there `timeout_s` seconds from now."""
         if errors not in ("raise", "return"):
             raise BadMessageError(f'errors = {errors!r} is not allowed: give "raise" or "return"')
+        if ahead is not None and (not isinstance(ahead, int) or ahead < 1):
+            raise BadMessageError(f"buffersize = {ahead!r} is not allowed: give a whole number from 1 on")
         self._returns_errors = errors == "return"
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
         self._call = function
-        self._arguments = iter(arguments)
-        self._changed = threading.Condition()
-        self._in_flight = self._unread = 0
-        self._is_read = self._is_stopped = False
-        self._sent: queue.SimpleQueue[_Call | BaseException | None] = queue.SimpleQueue()
-        """The calls in order. None, or an error, marks the end."""
-        self._thread: threading.Thread | None = None
-        try:
-            if self._returns_errors and isinstance(function, RemoteFunction):
-                _ = function.name  # registers it: if it cannot be sent, this is no error of single calls
-            for item in itertools.islice(self._arguments, SENT_AT_ONCE):
-                self._send_one(item)
-            following = [*itertools.islice(self._arguments, 1)]
-        except BaseException as error:  # of the arguments, or because the client is closed
-            self._sent.put(error)
-            return
-        if following:
-            self._arguments = itertools.chain(following, self._arguments)
-            # In the context of the caller, to which the calls' spans belong.
-            context = contextvars.copy_context()
-            self._thread = threading.Thread(
-                target=context.run, args=(self._send_rest,), name="map", daemon=True
-            )
-            self._thread.start()
+        self._context = contextvars.copy_context()
+        """The caller's. It has the calls' depth and span."""
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        """For making calls."""
+        self._calls: deque[tuple[Item, Future[Any], int]] = deque()
+        """Those whose results the program has not taken, in order, each with the size of its arguments."""
+        self._has_ended = threading.Event()
+        self._blocks_due = 0
+        self._bytes = 0
+        self._is_read = self._is_dropped = self._is_sending = False
+        self._error: BaseException | None = None
+        """Why there are no further calls. The program gets it after the results."""
+        self.is_sent = False
+        """Whether no further call will be made."""
+        constants = _constant(iterables) if call_many and ahead is None else None
+        self._call_many = None if constants is None else call_many
+        self._items: Iterator[Item] = zip(*(constants or iterables), strict=False)
+        self._ahead, self._ahead_bytes = ahead or MOST_AHEAD, sys.maxsize if ahead else MOST_AHEAD_BYTES
+        if self._call_many is not None:
+            self._send_blocks(max(1, MOST_AHEAD // BLOCK))
+        elif ahead is None and any(
+            isinstance(each, Collection) and type(each) is not range for each in iterables
+        ):
+            while not self.is_sent:
+                self._send_next()
         else:
-            self._sent.put(None)
-
-    @property
-    def is_done(self) -> bool:
-        """Whether all calls are sent and have ended."""
-        return not self._in_flight and (self._thread is None or not self._thread.is_alive())
-
-    def wait(self) -> None:
-        """Wait until all calls have ended, whether the program reads their results or not."""
-        with self._changed:
-            self._is_read = False
-            self._changed.notify_all()
-        if self._thread is not None:
-            self._thread.join()
-        with self._changed:
-            self._changed.wait_for(lambda: not self._in_flight)
-
-    def stop(self) -> None:
-        """Send no further calls. Whoever waits for their results gets CancelledError."""
-        with self._changed:
-            self._is_stopped = True
-            self._changed.notify_all()
+            self._read_ahead()
 
     def results(self) -> Iterator[Any]:
-        """Yield the results in order. When the program stops reading, cancel the calls that are not done."""
+        """Return the results in order. If the program stops reading them, the remaining calls are
+        cancelled."""
+        results = self._results()
+        if not self.is_sent:
+            weakref.finalize(results, setattr, self, "_is_dropped", True).atexit = False
+        return results
+
+    def send_all(self) -> None:
+        """Make the remaining calls, whether the program takes their results or not."""
+        if self._call_many is not None:
+            self._is_read = False
+            self._send_blocks(0)
+            with nesting.waiting():
+                self._has_ended.wait()
+            return
+        with self._lock:
+            in_flight = deque(future for _, future, _ in self._calls.copy())
+            while not self.is_sent:
+                if in_flight and not (oldest := in_flight.popleft()).done():
+                    with nesting.waiting():
+                        concurrent.futures.wait([oldest])
+                if (future := self._send_next()) is not None:
+                    in_flight.append(future)
+                if self._is_dropped:
+                    self._calls.clear()
+
+    def on_exit(self) -> None:
+        """As `send_all`, unless the program has left an iterator that may be endless."""
+        if self.is_sent:
+            return
+        reason = "the program has taken only some results: take all, or close() them"
+        if self._call_many is not None or not self._is_read:
+            self.send_all()
+            reason = "" if self._error is None else repr(self._error)
+        if reason:
+            warnings.warn(f"the rest of a map does not run: {reason}", RuntimeWarning, stacklevel=1)
+
+    def stop(self, error: Exception | None = None) -> None:
+        """Make no further calls. Whoever waits for their results gets the error, or CancelledError."""
+        self._end(error or concurrent.futures.CancelledError())
+
+    # --- taking results ---
+
+    def _results(self) -> Iterator[Any]:
         self._is_read = True
+        calls = self._calls
         try:
-            for number, sent in enumerate(iter(self._next, None)):
-                if isinstance(sent, BaseException):
-                    raise sent
-                # `exception` raises an error only if there is no result yet, or if the call was cancelled.
-                error = sent.future.exception(self._left_s())
-                with self._changed:
-                    self._unread -= 1
-                    if self._unread == MOST_UNREAD - 1:
-                        self._changed.notify_all()
-                if error is not None:
-                    _add_note(error, sent.item, number)
-                    if not self._returns_errors:
-                        raise error
-                yield sent.future.result() if error is None else error
+            for number in itertools.count():
+                if not calls or not self.is_sent:
+                    self._send_more()
+                    if not calls:
+                        break
+                yield self._take(number)  # no variable keeps the result
+            if self._error is not None:
+                raise self._error
         finally:
             self.stop()
-            while not self._sent.empty():
-                left = self._sent.get()
-                if isinstance(left, _Call):
-                    left.future.cancel()
+            while calls and os.getpid() == self._pid:
+                calls.pop()[1].cancel()  # the last first: the others would take their places on executors
 
-    def _next(self) -> _Call | BaseException | None:
-        try:
-            return self._sent.get(timeout=self._left_s())
-        except queue.Empty:
-            raise TimedOutError("the arguments of the next call are not there: wait longer") from None
+    def _take(self, number: int) -> Any:
+        item, future, size = self._calls[0]
+        result, error = future.outcome(
+            None if self._until is None else max(0.0, self._until - time.monotonic())
+        )
+        self._calls.popleft()
+        self._bytes -= size
+        if error is None:
+            return result
+        _add_note(error, item, number)
+        if self._returns_errors:
+            return error
+        raise error
 
-    def _left_s(self) -> float | None:
-        return None if self._until is None else max(0.0, self._until - time.monotonic())
+    # --- making calls ---
 
-    # --- sending ---
+    def _send_more(self) -> None:
+        if os.getpid() != self._pid:
+            raise NotRunningError("the map was begun before a fork: only the parent process gets its results")
+        if self._call_many is None:
+            self._read_ahead()
+        elif not self._calls:
+            self._send_blocks(0 if self._blocks_due else 1)
+        elif self._blocks_due and len(self._calls) < MOST_UNREAD:
+            self._send_blocks(0)
 
-    def _send_rest(self) -> None:
-        try:
-            while self._wait_for_room():
-                if (item := next(self._arguments, None)) is None:
-                    self._sent.put(None)
+    def _read_ahead(self) -> None:
+        calls = self._calls
+        with self._lock:
+            while not self.is_sent and len(calls) < self._ahead:
+                if self._bytes >= self._ahead_bytes and len(calls) >= LEAST_AHEAD:
                     return
-                self._send_one(item)
-            self._sent.put(concurrent.futures.CancelledError())
-        except BaseException as error:
-            self._sent.put(error)
+                self._send_next()
 
-    def _wait_for_room(self) -> bool:
-        """Wait until another message may be sent. Return False if the program has stopped reading."""
-        with self._changed:
-            self._changed.wait_for(
-                lambda: (
-                    self._is_stopped
-                    or (
-                        self._in_flight < MOST_IN_FLIGHT and (not self._is_read or self._unread < MOST_UNREAD)
-                    )
-                )
-            )
-            return not self._is_stopped
-
-    def _send_one(self, item: Item) -> None:
-        call = self._make_call(item)
-        with self._changed:
-            self._in_flight += 1
-            self._unread += 1
-        call.future.add_done_callback(self._on_done)
-        self._sent.put(call)
-
-    def _make_call(self, item: Item) -> _Call:
+    def _send_next(self) -> Future[Any] | None:
         try:
-            return _Call(item, self._call(*item))
-        except Exception as error:  # an argument cannot be sent
-            if not self._returns_errors:
-                raise
-            failed: concurrent.futures.Future[Any] = concurrent.futures.Future()
-            failed.set_exception(error)
-            return _Call(item, failed)
+            item = next(self._items, None)
+        except Exception as error:
+            self._end(error)
+            return None
+        if item is None:
+            self._end(None)
+            return None
+        return self._send(item)
 
-    def _on_done(self, future: object) -> None:
-        with self._changed:
-            self._in_flight -= 1
-            if self._in_flight in (0, MOST_IN_FLIGHT // 2):
-                self._changed.notify_all()
+    def _send(self, item: Item) -> Future[Any] | None:
+        try:
+            future = self._call(*item)
+        except Exception as error:  # an argument cannot be sent, or the client is closed
+            if not (self._returns_errors and isinstance(error, (ValueError, TypeError))):
+                self._end(error)
+                return None
+            future = Future("an item of a map", "", None, "")
+            future.set_exception(error)
+        size = future.argument_bytes
+        self._bytes += size
+        self._calls.append((item, future, size))
+        return future
+
+    def _send_blocks(self, count: int) -> None:
+        with self._lock:
+            self._blocks_due += count
+            if self._is_sending:  # a call has ended at once
+                return
+            self._is_sending = True
+            try:
+                while self._blocks_due and not (self._is_read and len(self._calls) >= MOST_UNREAD):
+                    self._blocks_due -= 1
+                    if (last := self._send_block()) is not None:
+                        last.add_done_callback(lambda _: self._send_blocks(1))
+            finally:
+                self._is_sending = False
+
+    def _send_block(self) -> Future[Any] | None:
+        """Return the last future of the block; None if no block follows."""
+        assert self._call_many is not None
+        if self.is_sent:
+            return None
+        if self._is_dropped:
+            self._calls.clear()
+        items, context = [*itertools.islice(self._items, BLOCK)], self._context.copy()
+        try:
+            futures = context.run(self._call_many, items) if items else []
+        except Exception as error:  # the client is closed
+            self._end(error)
+            return None
+        if futures is not None:
+            self._calls += zip(items, futures, itertools.repeat(0))
+        else:
+            futures = [each for item in items if not self.is_sent and (each := context.run(self._send, item))]
+        if len(items) < BLOCK:
+            self._end(None)
+        return None if self.is_sent else futures[-1]
+
+    def _end(self, error: BaseException | None) -> None:
+        if not self.is_sent:
+            self._error, self.is_sent = error, True
+            self._has_ended.set()
+
+
+def _constant(iterables: Sequence[Iterable[Any]]) -> list[Iterable[Any]] | None:
+    """Return copies of the iterables that cannot change; None if there are none for some."""
+    for each in iterables:
+        if type(each) is not range and not (
+            type(each) in (list, tuple) and CONSTANTS.issuperset(map(type, each))
+        ):
+            return None
+    return [tuple(each) if type(each) is list else each for each in iterables]
 
 
 def _add_note(error: BaseException, item: Item, number: int) -> None:

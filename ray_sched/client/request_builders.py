@@ -124,18 +124,27 @@ def build_arguments(
     keywords: Mapping[str, Any] | None,
     needs: ArgumentDependencies,
     shares: bool,
+    in_position: Sequence[str] = (),
 ) -> cb.Arguments:
     """Return the arguments of a function. For `what`, `needs` and `shares` see `add_arguments`.
 
-    Raises BadMessageError.
+    `in_position` are the keywords whose parameters follow those of `args`, in order. Raises BadMessageError.
     """
-    arguments, by_name = cb.Arguments(), is_private(name)
-    add_arguments(arguments, what, args, needs, shares, by_name)
-    if keywords:
-        add_arguments(arguments, what, [*keywords.values()], needs, shares, by_name)
-        arguments.keywords.extend(keywords)
-        for value in arguments.values[len(args) :]:
-            value.whole = True
+    arguments = cb.Arguments()
+    if not keywords:
+        add_arguments(arguments, what, args, needs, shares, is_private(name))
+        return arguments
+    others = [word for word in keywords if word not in in_position]
+    order = [*in_position, *others]
+    add_arguments(
+        arguments, what, [*args, *map(keywords.__getitem__, order)], needs, shares, is_private(name)
+    )
+    arguments.keywords.extend(others)
+    if in_position:
+        arguments.called_with.extend(keywords)
+        arguments.indexes.extend(len(args) + order.index(word) for word in keywords)
+    for value in arguments.values[len(args) :]:
+        value.whole = True
     return arguments
 
 

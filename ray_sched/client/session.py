@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ray_sched.blobs import shared_files
 from ray_sched.client.calls.sending import Calls
@@ -32,6 +34,7 @@ from ray_sched.errors import (
     InvalidDagError,
     NoResourcesError,
     NoSuchDagError,
+    NotRunningError,
     QueueFullError,
     RefusedError,
 )
@@ -52,8 +55,33 @@ CREATE_RETRY_S: Final = 0.5
 _Names = list[str]  # inside the class, `list` is a method
 
 
+_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+_inherited: list[Any] = []
+"""What a forked process has of its parent's connections. It must neither use nor free them."""
+
+
+class OfProcess:
+    """An attribute of a session that belongs to one process. After a fork, reading it connects again.
+
+    Python asks this object only while the session has no such attribute, so it costs nothing otherwise.
+    """
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, session: Session | None, owner: type) -> Any:
+        if session is None:
+            return self
+        session._connect()
+        return vars(session)[self._name]
+
+
 class Session:
     """Registers functions and DAGs, and calls them. Thread-safe."""
+
+    _connection: Connection = cast(Any, OfProcess())
+    _kvs: KvsClient = cast(Any, OfProcess())
+    calls: Calls = cast(Any, OfProcess())
 
     def __init__(
         self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
@@ -68,6 +96,39 @@ class Session:
         self.calls = Calls(connection, kvs, is_original=is_original)
         self._registered_at: dict[tuple[int, str], float] = {}
         """For functions that expire, by the number of the renewal and the name."""
+        self._host = connection.host
+        self.is_connected = True
+        """False in a forked process, until it uses the session."""
+        self.connect_again: Callable[[], Session] | None = None
+        """Returns a new session with the same scheduler. None if this one is closed."""
+        self._connecting = threading.Lock()
+        self._parents_calls = self.calls
+        _sessions.add(self)
+
+    def _after_fork(self) -> None:
+        self._connecting = threading.Lock()
+        if self.is_connected:
+            self.is_connected, self._parents_calls = False, self.calls
+            _inherited.extend(vars(self).pop(name) for name in self._of_process())
+
+    def _of_process(self) -> _Names:
+        return [name for name in dir(type(self)) if isinstance(getattr(type(self), name), OfProcess)]
+
+    def _connect(self) -> None:
+        with self._connecting:
+            if self.is_connected:
+                return
+            if self.connect_again is None:
+                raise NotRunningError("the client is closed: connect again")
+            self._take_over(self.connect_again())
+            self.is_connected = True
+
+    def _take_over(self, new: Any) -> None:
+        """Use the connection of a new session from now on."""
+        calls, before = new.calls, self._parents_calls
+        calls.shows_prints = before.shows_prints
+        calls.renewals.number, calls.renewals.by_name = before.renewals.number, before.renewals.by_name
+        vars(self).update({name: getattr(new, name) for name in self._of_process()})
 
     def list(self, prefix: str = "", *, timeout_s: float | None = None) -> _Names:
         """Return the sorted names of the registered functions that start with `prefix`."""
@@ -226,7 +287,7 @@ class Session:
 
     def failed(self, what: str, error: BaseException) -> Future[Any]:
         """Return the future of a call that could not be sent."""
-        future: Future[Any] = Future(what, "", None, self._connection.host)
+        future: Future[Any] = Future(what, "", None, self._host)
         future.set_exception(error)
         return future
 
@@ -248,3 +309,12 @@ class Session:
 
 def not_registered(function: str) -> FunctionNotFoundError:
     return FunctionNotFoundError(f"no function {function!r} is registered: register it first")
+
+
+def _after_fork() -> None:
+    for session in [*_sessions]:
+        session._after_fork()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)

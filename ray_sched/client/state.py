@@ -66,11 +66,19 @@ class State:
 
     def __init__(self, kvs: KvsClient, client: Callable[[], Any]) -> None:
         """`client` returns a client whose state this is, for pickles."""
-        self.kvs = kvs
+        self._kvs: Callable[[], KvsClient] = lambda: kvs
         self._client = client
         self._lock = threading.Lock()
         self._writers: dict[str, _Writer] = {}
         """By counter."""
+
+    @property
+    def kvs(self) -> KvsClient:
+        return self._kvs()
+
+    def after_fork(self, kvs: Callable[[], KvsClient]) -> None:
+        """Count as a new writer: two processes with the same entries would overwrite each other's counts."""
+        self._kvs, self._lock, self._writers = kvs, threading.Lock(), {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _state_of, (self._client(),)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, TypeVar, cast
 
-from ray_sched.client.session import Session
+from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.client.transport.connection import Connection
@@ -19,12 +19,18 @@ T = TypeVar("T")
 
 
 class StoredValues(Session):
+    _shared: SharedValues = cast(Any, OfProcess())
+
     def __init__(
         self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
     ) -> None:
         super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
         self.state = State(kvs, lambda: self)
         self._shared = SharedValues(connection, kvs, self.calls.program, self.calls.unfinished)
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self.state.after_fork(lambda: self._kvs)
 
     def share(self, value: T) -> T:
         """Upload a value once, and return an object that stands for it in calls.

@@ -26,7 +26,7 @@ MOST_PARALLEL: Final = 100
 _ADVICE: Final = "make this test in a remote function"
 
 Template = tuple[str, Any]
-"""How to make an argument: its kind (value, input, step, list, tuple or dict), and what that needs."""
+"""How to make an argument: its kind (value, input, step, list, tuple, dict or again), and what that needs."""
 
 
 class _Placeholder:
@@ -152,8 +152,9 @@ class Trace:
 
     def _add(self, function: Any, name: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> Step:
         call = TracedCall(function, name, [], {})
-        call.args = [_template(argument, call) for argument in args]
-        call.keywords = {word: _template(argument, call) for word, argument in keywords.items()}
+        seen: dict[int, int] = {}
+        call.args = [_template(argument, call, seen) for argument in args]
+        call.keywords = {word: _template(argument, call, seen) for word, argument in keywords.items()}
         self.calls.append(call)
         return Step(len(self.calls) - 1, f"the result of {name!r}")
 
@@ -164,7 +165,7 @@ class Trace:
         for call in self.calls:
             if not call.steps:  # all other calls come after one of these
                 call.before = [
-                    (_template(value, call), assumption) for value, assumption in self._about_inputs
+                    (_template(value, call, {}), assumption) for value, assumption in self._about_inputs
                 ]
         used = {number for call in self.calls for number in call.steps}
         unused = set(range(len(self.calls))) - used
@@ -180,7 +181,8 @@ def _are_classes(classes: Any) -> bool:
     )
 
 
-def _template(argument: Any, call: TracedCall) -> Template:
+def _template(argument: Any, call: TracedCall, seen: dict[int, int]) -> Template:
+    """`seen` numbers the lists and dictionaries in the call's arguments, by their ids."""
     if isinstance(argument, Step):
         if argument.number not in call.steps:
             call.steps.append(argument.number)
@@ -189,10 +191,14 @@ def _template(argument: Any, call: TracedCall) -> Template:
         if argument.number not in call.inputs:
             call.inputs.append(argument.number)
         return "input", argument.number
+    if type(argument) in (list, dict):
+        if id(argument) in seen:
+            return "again", seen[id(argument)]
+        seen[id(argument)] = len(seen)
     if type(argument) in (list, tuple):
-        return type(argument).__name__, tuple([_template(item, call) for item in argument])
+        return type(argument).__name__, tuple([_template(item, call, seen) for item in argument])
     if type(argument) is dict:
-        return "dict", tuple([(key, _template(item, call)) for key, item in argument.items()])
+        return "dict", tuple([(key, _template(item, call, seen)) for key, item in argument.items()])
     return "value", argument
 
 
@@ -272,8 +278,9 @@ def step_function(
     uses = Counter([("step", number) for number in returned])
     for call in calls.values():
         uses.update(("step", number) for number in call.steps)
-        uses.update(("input", position) for position in call.inputs)
     used_again = frozenset(template for template, number in uses.items() if number > 1)
+    if sum(bool(call.inputs) for call in calls.values()) > 1:  # different inputs may have an object in common
+        used_again |= {("input", position) for position in inputs_of(calls.values())}
     return _made_step((steps, inputs, used_again, returned))
 
 
@@ -306,6 +313,9 @@ def _made_step(content: tuple[Any, ...]) -> Any:
         for upstream in given[len(inputs) :]:
             results.update(upstream)
 
+        containers: list[Any] = []
+        copies: dict[int, Any] = {}
+
         def make(template: Any) -> Any:
             kind, content = template
             if kind == "value":
@@ -316,13 +326,22 @@ def _made_step(content: tuple[Any, ...]) -> Any:
                 else:
                     found = known[content] if content in known else results[f"argument {content}"]
                 # A function may change its arguments.
-                return copy.deepcopy(found) if template in used_again else found
+                return copy.deepcopy(found, copies) if template in used_again else found
+            if kind == "again":
+                return containers[content]
+            if kind == "tuple":
+                return tuple([make(item) for item in content])
+            container: Any = {} if kind == "dict" else []
+            containers.append(container)
             if kind == "dict":
-                return {key: make(item) for key, item in content}
-            items = [make(item) for item in content]
-            return tuple(items) if kind == "tuple" else items
+                container.update({key: make(item) for key, item in content})
+            else:
+                container += [make(item) for item in content]
+            return container
 
         for number, function, needs_library, args, keywords in steps:
+            containers.clear()
+            copies.clear()
             arguments = [make(argument) for argument in args]
             if function is None:
                 results[number] = arguments[0]

@@ -1,6 +1,7 @@
 """Waiting for many ZeroMQ sockets at once, and waking the thread that waits.
 
-Linux has `epoll` and `eventfd`. macOS and Windows have neither, and only clients run there.
+Linux has `epoll` and `eventfd`. macOS and Windows have neither, and only clients run there. gevent removes
+`epoll`, possibly after this module was imported.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from typing import Final
 import zmq
 import zmq.backend
 
-HAS_EPOLL: Final = hasattr(select, "epoll") and hasattr(os, "eventfd")
 READABLE: Final = getattr(select, "EPOLLIN", 1)
 
 Socket = zmq.Socket[bytes]
@@ -26,6 +26,10 @@ _get_option: Final = zmq.backend.Socket.get
 """`socket.getsockopt` without its conversion to enumerations, which takes longer than the call."""
 _EVENTS: Final = int(zmq.EVENTS)
 _POLLIN: Final = int(zmq.POLLIN)
+
+
+def has_epoll() -> bool:
+    return hasattr(select, "epoll") and hasattr(os, "eventfd")
 
 
 def has_message(socket: Socket) -> bool:
@@ -41,7 +45,7 @@ class Waker:
         self._lock = threading.RLock()  # a destructor may wake while this thread does
         """Prevents a write to a closed descriptor, whose number may be in use again."""
         self._is_closed = False
-        self._pair = None if HAS_EPOLL else sockets.socketpair()
+        self._pair = None if has_epoll() else sockets.socketpair()
         for end in self._pair or ():
             end.setblocking(False)
         self._fd = self._pair[0].fileno() if self._pair else os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -106,7 +110,7 @@ class Readiness:
     """
 
     def __init__(self, sockets: Iterable[Socket], waker: Waker) -> None:
-        self._epoll = select.epoll() if HAS_EPOLL else _Selector()
+        self._epoll = select.epoll() if has_epoll() else _Selector()
         self._by_fd: dict[int, Socket] = {}
         self.unread: dict[Socket, None] = {}
         """Sockets that may have messages although their descriptors are not readable."""

@@ -2,35 +2,64 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
-from concurrent.futures import CancelledError, Future
+import threading
+import weakref
+from collections.abc import Iterator, Sequence
+from concurrent.futures import CancelledError
 from typing import Any
 
 import pytest
 
 from ray_sched.client import mapping
-from ray_sched.client.mapping import SENT_AT_ONCE, Mapping
-from ray_sched.errors import TimedOutError
-from tests.waiting import eventually
+from ray_sched.client.future import Future
+from ray_sched.client.mapping import Mapping
+from ray_sched.errors import BadMessageError, TimedOutError
 
 
-def done(result: Any) -> Any:
-    future: Future[Any] = Future()
-    future.set_result(result)
-    return future
+@pytest.fixture(autouse=True)
+def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"MOST_AHEAD": 20, "BLOCK": 5, "MOST_UNREAD": 40, "LEAST_AHEAD": 2}.items():
+        monkeypatch.setattr(mapping, name, value)
+
+
+class Echo:
+    """A function whose result is its first argument."""
+
+    def __init__(self, *, ends_at_once: bool = True, argument_bytes: int = 0) -> None:
+        self.calls: list[tuple[Future[Any], Any]] = []
+        self._ends_at_once = ends_at_once
+        self._argument_bytes = argument_bytes
+
+    def __call__(self, *args: Any) -> Future[Any]:
+        future: Future[Any] = Future("echo", "", None, "", cancel=lambda future, force: True)
+        future.argument_bytes = self._argument_bytes
+        self.calls.append((future, args[0]))
+        if self._ends_at_once:
+            end(future, args[0])
+        return future
+
+    def many(self, items: Sequence[Any]) -> list[Future[Any]]:
+        return [self(*item) for item in items]
+
+
+def end(future: Future[Any], result: Any) -> None:
+    future._outcome = result, None
+    future.set_result(b"")
 
 
 def test_the_time_out_counts_from_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     waits_s = []
 
-    class Unfinished(Future[Any]):
-        def exception(self, timeout: float | None = None) -> BaseException | None:
-            waits_s.append(timeout)
-            raise TimedOutError("no result")
+    def outcome(self: object, timeout: float) -> None:
+        waits_s.append(timeout)
+        raise TimedOutError("no result")
 
     now = itertools.count(100.0)
     monkeypatch.setattr(mapping.time, "monotonic", lambda: next(now))
-    results = Mapping(lambda x: Unfinished(), [(1,)], timeout_s=50.0).results()  # type: ignore[arg-type, return-value]
+    monkeypatch.setattr(Future, "outcome", outcome)
+    results = Mapping(Echo(ends_at_once=False), [[1]], timeout_s=50.0).results()
     for _ in range(20):  # other work, before the program reads the results
         mapping.time.monotonic()
     with pytest.raises(TimedOutError):
@@ -38,35 +67,102 @@ def test_the_time_out_counts_from_the_call(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(waits_s) == 1 and waits_s[0] < 30
 
 
-def test_arguments_that_do_not_come_count_as_missing_results() -> None:
-    def arguments() -> Any:
-        yield from ((number,) for number in range(SENT_AT_ONCE + 1))
-        stop.result()
-
-    stop: Future[None] = Future()
-    results = Mapping(done, arguments(), timeout_s=0.0).results()
-    with pytest.raises(TimedOutError, match="the arguments of the next call are not there"):
-        list(results)
-    stop.set_result(None)
+@pytest.mark.parametrize("make", [int, lambda number: [number]])
+@pytest.mark.parametrize("count", [0, 1, 5, 20, 21, 103])
+def test_a_list_may_change_after_the_call(make: Any, count: int) -> None:
+    echo, batch = Echo(), [*map(make, range(count))]
+    results = Mapping(echo, [batch], echo.many).results()
+    batch.clear()
+    assert [*results] == [*map(make, range(count))]
 
 
-def test_all_calls_are_made_if_the_program_waits_for_them_instead_of_reading_results(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(mapping, "MOST_UNREAD", 20)
-    mapped = Mapping(done, ((number,) for number in range(100)))
+@pytest.mark.parametrize("count", [0, 19, 20, 55])
+def test_the_error_of_an_iterator_follows_all_results(count: int) -> None:
+    def items() -> Iterator[int]:
+        yield from range(count)
+        raise KeyError("no more")
+
+    results = Mapping(Echo(), [items()]).results()
+    assert [*itertools.islice(results, count)] == [*range(count)]
+    with pytest.raises(KeyError, match="no more"):
+        next(results)
+
+
+def test_an_endless_iterator_is_read_a_little_ahead_and_in_the_readers_thread() -> None:
+    echo = Echo()
+    results = Mapping(echo, [(threading.get_ident() for _ in itertools.count())], echo.many).results()
+    assert len(echo.calls) == 20
+    assert {*itertools.islice(results, 100)} == {threading.get_ident()}
+    assert len(echo.calls) == 119
+
+
+def test_fewer_items_are_read_ahead_if_they_are_large_or_the_program_says_so() -> None:
+    large, limited = Echo(argument_bytes=mapping.MOST_AHEAD_BYTES // 4), Echo()
+    results = Mapping(large, [itertools.count()]).results()
+    Mapping(limited, [[*range(50)]], limited.many, ahead=3)
+    assert (len(large.calls), len(limited.calls)) == (4, 3)
+    assert [*itertools.islice(results, 10)] == [*range(10)] and len(large.calls) == 13
+    with pytest.raises(BadMessageError, match="buffersize"):
+        Mapping(limited, [[]], ahead=0)
+
+
+def test_the_calls_for_a_range_follow_those_that_end_without_a_reader() -> None:
+    echo = Echo(ends_at_once=False)
+    mapped = Mapping(echo, [range(103)], echo.many)
+    for number, (future, result) in enumerate(echo.calls):
+        assert len(echo.calls) - number <= 20
+        end(future, result)
+    assert mapped.is_sent and [*mapped.results()] == [*range(103)]
+
+
+def test_a_slow_reader_slows_the_calls_for_a_range() -> None:
+    echo = Echo(ends_at_once=False)
+    results = Mapping(echo, [range(10**15)], echo.many).results()
+    end(*echo.calls[0])
+    assert next(results) == 0
+    for call in itertools.islice(echo.calls, 1, None):
+        end(*call)
+    assert len(echo.calls) == 45
+
+
+@pytest.mark.parametrize("items", [lambda: range(100), lambda: iter(range(100))])
+def test_all_calls_are_made_if_the_program_waits_for_them_instead_of_reading_results(items: Any) -> None:
+    echo = Echo()
+    mapped = Mapping(echo, [items()], echo.many)
     results = mapped.results()
     assert next(results) == 0
-    mapped.wait()
-    assert mapped.is_done and [*results] == [*range(1, 100)]
+    mapped.send_all()
+    assert len(echo.calls) == 100 and [*results] == [*range(1, 100)]
 
 
-def test_whoever_reads_the_results_of_cancelled_calls_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mapping, "MOST_UNREAD", 20)
-    mapped = Mapping(done, ((number,) for number in itertools.count()))
+def test_the_exit_runs_an_unread_iterator_and_warns_about_one_that_was_left() -> None:
+    echo = Echo()
+    Mapping(echo, [iter(range(100))]).on_exit()
+    assert len(echo.calls) == 100
+    mapped = Mapping(echo, [itertools.count()])
+    results = mapped.results()
+    next(results)
+    with pytest.warns(RuntimeWarning, match="the rest of a map does not run"):
+        mapped.on_exit()
+
+
+def test_whoever_reads_the_results_of_cancelled_calls_gets_an_error() -> None:
+    mapped = Mapping(Echo(), [itertools.count()])
     results = mapped.results()
     assert next(results) == 0
     mapped.stop()
-    eventually(lambda: mapped.is_done, "the rest is not sent")
     with pytest.raises(CancelledError):
         list(results)
+
+
+def test_a_result_that_was_yielded_is_not_kept() -> None:
+    def call(number: int) -> Future[Any]:
+        future: Future[Any] = Future("", "", None, "")
+        end(future, threading.Event())
+        return future
+
+    results = Mapping(call, [range(3)]).results()
+    for _ in range(3):
+        result = weakref.ref(next(results))
+        gc.collect(0)
+        assert result() is None

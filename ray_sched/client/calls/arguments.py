@@ -1,17 +1,20 @@
 """The arguments in a call's message.
 
 Small values are in the message. Large ones are in shared memory, if the scheduler is on this machine. A
-future of another call is replaced by its result as soon as that is there.
+future of another call is replaced by its result as soon as that is there. Arguments that have an object in
+common share a pickle: see `aliases.py`.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import OwnFile
+from ray_sched.blobs.shared_files import OwnFile, write
+from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.core.calls.call import Header
@@ -58,7 +61,17 @@ def add_arguments(
     if not isinstance(given, (list, tuple)):
         raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
     needs.takes_files = shares
-    for number, argument in enumerate(given, 1):
+    joined, small = aliases_in(given)
+    first, file = len(arguments.values), ""
+    if joined and shares and not all(place in small for place in joined):
+        with contextlib.suppress(Exception):  # the loop finds out which argument it is
+            file = write(tuple(given[place] for place in joined), by_name=by_name)
+    if file:
+        needs.files.append(OwnFile(file))
+    for place, argument in enumerate(given):
+        if file and place in joined:
+            arguments.values.add()
+            continue
         if isinstance(argument, Future) and argument.key is None:
             needs.futures.append((arguments.values.add(), argument))
             continue
@@ -66,16 +79,23 @@ def add_arguments(
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
                 obj = CloudburstReference(obj.key)
-            value = to_value(obj, shares, by_name=by_name)
+            value = to_value(obj, shares and place not in small and place not in joined, by_name=by_name)
         except OtherPythonError:
             raise
         except Exception as error:
             raise BadMessageError(
-                f"{what}: argument {number} cannot be pickled: {type(error).__name__}: {error}"
+                f"{what}: argument {place + 1} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
         if shares and value.shared:
             needs.files.append(OwnFile(value.shared, obj))
         arguments.values.append(value)
+    if joined:
+        value = arguments.values[first + joined[0]]
+        value.joined.extend(place - joined[0] for place in joined[1:])
+        if file:
+            value.shared = file
+        else:
+            value.joint = to_value(tuple(given[place] for place in joined), by_name=by_name).body
 
 
 def when_complete(
@@ -119,10 +139,19 @@ def without_files(header: Header, arguments: bytes) -> bytes:
     """Return the arguments of a call with the content of each file in its place."""
     given: Given = cb.DagCall.FromString(arguments) if header.is_dag else cb.Arguments.FromString(arguments)
     for each in arguments_in(given).values():
-        for value in each.values:
-            if value.shared:
+        for place, value in enumerate(each.values):
+            if value.shared and value.joined:
+                _take_joined([value, *(each.values[place + offset] for offset in value.joined)])
+            elif value.shared:
                 _take_content(value)
     return given.SerializeToString()
+
+
+def _take_joined(values: Sequence[cb.Value]) -> None:
+    objects = from_value(values[0])
+    values[0].shared, values[0].joint = "", to_value(objects).body
+    for value, obj in zip(values, objects, strict=True):
+        value.MergeFrom(to_value(obj))
 
 
 def _take_content(value: cb.Value) -> None:

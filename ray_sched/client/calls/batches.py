@@ -67,6 +67,13 @@ class Batches:
             elif len(calls) == 1:
                 self._plan()
 
+    def add_many(self, calls: list[OpenCall]) -> None:
+        """Send calls with small arguments now. Raises NotRunningError."""
+        with self._lock:
+            self.send()
+            for start in range(0, len(calls), BATCH_CALLS):
+                self._submit(calls[start : start + BATCH_CALLS])
+
     def send(self) -> None:
         """Send the calls that wait."""
         if not self._calls:

@@ -11,6 +11,7 @@ import contextlib
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -76,6 +77,7 @@ class InFlight:
         self._caller = caller
         self._large_values = large_values
         connection.on_result = self._on_message
+        connection.on_failure = self._fail_all
 
     # --- sending ---
 
@@ -109,6 +111,20 @@ class InFlight:
                 self._finish(call, id.encode())
 
         self.batches.send_alone(call, on_reply)
+
+    def send_many(self, calls: list[OpenCall]) -> None:
+        """Send new calls with small arguments to our scheduler. Raises NotRunningError."""
+        now = time.monotonic()
+        for call in calls:
+            call.sent_at = now
+            self.unfinished[call.future] = self.sent[call.future.id] = call
+        try:
+            self.batches.add_many(calls)
+            self.answers.on_sent(now)
+        except BaseException:
+            for call in calls:
+                self.remove(call)
+            raise
 
     def _send_original(self, call: OpenCall) -> None:
         header, future = header_of(call.header), call.future
@@ -291,12 +307,29 @@ class InFlight:
     def _on_message(self, kind: str, body: bytes) -> None:
         if kind != _ANSWERS or (answers := self.answers.take(body)) is None:
             return
+        self._on_answers(deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True)))
+
+    def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        try:
+            while progress:
+                each = progress.popleft()
+                if (call := self.sent.get(each.id)) is not None:
+                    try:
+                        self._on_progress(call, each.progress)
+                    except Exception as error:
+                        self.fail(call, error)
+            self._on_results(results)
+        except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
+            self._connection.call_later(0.0, partial(self._on_answers, progress, results))
+            raise
+        self.answers.on_taken()
+
+    def _on_results(self, results: deque[tuple[str, bytes]]) -> None:
         sent = self.sent
-        for each in answers.progress:
-            if (call := sent.get(each.id)) is not None:
-                self._on_progress(call, each.progress)
-        for id, answer in zip(answers.ids, answers.values, strict=True):
+        while results:
+            id, answer = results[0]
             if (call := sent.get(id)) is None:
+                results.popleft()
                 continue
             try:
                 if (
@@ -308,9 +341,13 @@ class InFlight:
                     self._finish(call, answer)
                 else:
                     self._on_answer(call, answer)
-            except (RaySchedError, OSError) as error:
+            except Exception as error:
                 self.fail(call, error)
-        self.answers.on_taken()
+            except BaseException:
+                if call.header and not call.future.done():  # it may have been removed already
+                    self.unfinished[call.future] = sent[id] = call
+                raise
+            results.popleft()
 
     def _on_progress(self, call: OpenCall, progress: cb.Progress) -> None:
         if progress.HasField("item"):
@@ -351,8 +388,13 @@ class InFlight:
         id = call.future.id
 
         def deliver(result: Lattice | RaySchedError) -> None:
-            if self.sent.get(id) is call:
-                self.fail(call, result) if isinstance(result, RaySchedError) else self.deliver(call, result)
+            try:
+                if self.sent.get(id) is call:
+                    self.fail(call, result) if isinstance(result, RaySchedError) else self.deliver(
+                        call, result
+                    )
+            except Exception as error:
+                self.fail(call, error)
 
         self.stored.wait_for(key, lambda: self.sent.get(id) is call, deliver)
 

@@ -9,6 +9,7 @@ import contextlib
 import contextvars
 import itertools
 import logging
+import os
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -31,7 +32,7 @@ from ray_sched.client.request_builders import (
 )
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.presence import Presence, at_exit
+from ray_sched.client.transport.presence import Presence, at_exit, ends_normally
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.config import SchedulerConfig
 from ray_sched.core.calls import original_messages
@@ -68,6 +69,9 @@ class Calls:
         self._for_futures = connection.host, self._receive_until, self._cancel, self._is_running
         self._numbers = itertools.count(1)
         self._has_called = False
+        self._pid = os.getpid()
+        self.before_exit: Callable[[], None] = lambda: None
+        """Is called at a normal end of the program, and may still make calls."""
 
     def report_program(self) -> None:
         """Let the scheduler know from now on whether this program still runs."""
@@ -94,8 +98,10 @@ class Calls:
         register: Register | None = None,
         items: Items | None = None,
         function: bytes = b"",
+        in_position: Sequence[str] = (),
     ) -> Future[Any]:
-        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`.
+        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`, and
+        for `in_position` see `build_arguments`.
 
         Raises BadMessageError, NotRunningError.
         """
@@ -105,7 +111,7 @@ class Calls:
         )
         if response_key:
             call.header += pb.CallHeader(result_key=response_key).SerializeToString()
-        if keywords and self._is_original:
+        if keywords and self._is_original and len(in_position) < len(keywords):
             raise BadMessageError(f"{future.what}: an original scheduler takes no keyword arguments")
         given = None if keywords or options.key else small_arguments(args)
         if given is None:
@@ -113,11 +119,39 @@ class Calls:
             shares = self.large_values.may_use_files(options, bool(future.key))
             return self._start(
                 call,
-                build_arguments(future.what, name, args, keywords, call.dependencies, shares),
+                build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position),
                 options,
                 items,
             )
         return self._start(call, given, options, items)
+
+    def call_many(
+        self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
+        timeout_s: float, register: Register | None, function: bytes,
+    ) -> list[Future[Any]] | None:  # fmt: skip
+        """As `call_function` for each item, but faster. Returns None, and makes no call, unless all arguments
+        are small, and the calls differ in nothing else."""
+        if self._is_original or options.key is not None or spans.are_on():
+            return None
+        given = [each for each in map(small_arguments, items) if each is not None]
+        if len(given) < len(items):
+            return None
+        header = self._header(name, False, options, consistency, function)
+        what, prefix, numbers = _function_named(name), self._prefix(options), self._numbers
+        futures: list[Future[Any]] = [
+            Future(what, f"{prefix}-{next(numbers)}", None, *self._for_futures) for _ in given
+        ]
+        calls = [
+            OpenCall(future, header, arguments, timeout_s, register)
+            for future, arguments in zip(futures, given, strict=True)
+        ]
+        context = contextvars.copy_context() if self.shows_prints else None
+        for call in calls:
+            call.options, call.context = options, context
+        if not self._has_called:
+            self._on_first_call()
+        self._open.send_many(calls)
+        return futures
 
     def call_dag(
         self,
@@ -170,12 +204,16 @@ class Calls:
     def new_items(self) -> Items:
         return Items(self._connection)
 
-    def _future(self, what: str, key: str, options: Options) -> Future[Any]:
+    def _prefix(self, options: Options) -> str:
+        """Return the start of a call's id."""
         program = nesting.program_of_calls()
         prefix = f"{program}-{self.program}" if program else self.program
         if options.detached or options.key is not None:  # other programs may wait for a result with a key
             prefix = detached(prefix)
-        id = f"{prefix}-{next(self._numbers)}"
+        return prefix
+
+    def _future(self, what: str, key: str, options: Options) -> Future[Any]:
+        id = f"{self._prefix(options)}-{next(self._numbers)}"
         return Future(what, id, key or (id if self._is_original else None), *self._for_futures)
 
     def _header(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
@@ -207,9 +245,7 @@ class Calls:
             call.context = contextvars.copy_context()
         unfinished[future] = call
         if not self._has_called:
-            self._has_called = True
-            self.keep_in_touch()  # it says goodbye at the exit, which has to come last
-            at_exit(partial(self._leave, waits_for_room=True))
+            self._on_first_call()
         if call.dependencies.futures:
             when_complete(
                 call.dependencies,
@@ -224,6 +260,11 @@ class Calls:
             del unfinished[future]
             raise
         return future
+
+    def _on_first_call(self) -> None:
+        self._has_called = True
+        self.keep_in_touch()  # it says goodbye at the exit, which has to come last
+        at_exit(self._on_exit)
 
     def _add_stream(self, call: OpenCall, items: Items) -> None:
         if self._is_original or call.options.key is not None or call.options.detached:
@@ -251,6 +292,7 @@ class Calls:
                 more.origin = self.large_values.origin
             call.header += more.SerializeToString()
             given = given.SerializeToString()
+            call.future.argument_bytes = len(given) + call.dependencies.size
         call.arguments = given
         if call.wants_result:
             self._open.send(call)
@@ -260,6 +302,8 @@ class Calls:
     # --- for futures ---
 
     def _receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
+        if os.getpid() != self._pid:
+            raise NotRunningError("the call was made before a fork: only the parent process gets its result")
         self.batches.send()
         self._connection.receive_until(is_done, timeout_s)
 
@@ -277,7 +321,7 @@ class Calls:
         """For `Future.cancel`: return whether the call was cancelled."""
         sent = self._open.sent.get(future.id)
         call = self._open.unfinished.get(future, sent)
-        if call is None or (sent and self._is_original):
+        if call is None or (sent and self._is_original) or os.getpid() != self._pid:
             return False
         call.held, is_cancelled = [], False
         try:
@@ -359,6 +403,15 @@ class Calls:
             self._open.answers.presence.say_goodbye()
         for call in [*self._open.unfinished.values(), *self._open.sent.values()]:
             self._open.fail(call, NotRunningError("the client was closed before the result came"))
+
+    def _on_exit(self) -> None:
+        if ends_normally() and not self._connection.is_closed:
+            self.before_exit()
+            self.close_streams()
+            for call in [*self._open.unfinished.values()]:  # those that wait here for their arguments
+                while not call.sent_at and not call.future.done(PAUSE_S):
+                    pass
+        self._leave(waits_for_room=True)
 
     def _leave(self, *, waits_for_room: bool) -> None:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""

@@ -34,7 +34,7 @@ from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RayS
 from ray_sched.wire.codec import ACCEPTED, OK
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
-from ray_sched.wire.readiness import HAS_EPOLL, READABLE, Readiness, Socket, Waker, has_message
+from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
 from ray_sched.wire.sockets import new_context
 
 log = logging.getLogger(__name__)
@@ -80,6 +80,8 @@ class Connection:
         self._relay_port = relay_port
         self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
         """Is called with the two parts of each message to `reply_to`."""
+        self.on_failure: Callable[[str], None] = lambda reason: None
+        """Is called if an error has closed the connection."""
         self._keys = keys
         self._context = new_context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
@@ -129,7 +131,7 @@ class Connection:
         """Wakes the connection's own thread when `_readiness` has something, unless another thread receives.
         Without `epoll`, only the own thread receives."""
         self._epoll_fd = self._readiness.fileno()
-        if HAS_EPOLL:
+        if has_epoll():
             self._own_epoll = select.epoll()
             self._own_epoll.register(self._epoll_fd, READABLE)
         self._thread = threading.Thread(target=self._run, name=f"connection-{host}", daemon=True)
@@ -333,8 +335,10 @@ class Connection:
                     self._receive(0)
                     if self._reader_lock.locked():  # by a thread that may wait for what was received just now
                         self._wake.wake()
-        except Exception:
+        except Exception as error:
             log.exception("a client's connection failed, and with it all of its requests")
+            self._closed = True
+            self._run_callback(self.on_failure, f"the client's connection has failed: {error!r}")
         finally:
             self._end()
 
@@ -432,7 +436,9 @@ class Connection:
     def _run_callback(self, callback: Callable[..., None], *args: object) -> None:
         try:
             callback(*args)
-        except Exception:  # other messages are not affected
+        except BaseException as error:  # other messages are not affected
+            if not isinstance(error, Exception) and threading.current_thread() is not self._thread:
+                raise
             log.exception("a client's callback failed")
 
     def _time_out(self, number: int) -> None:

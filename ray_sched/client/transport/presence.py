@@ -11,6 +11,7 @@ import getpass
 import os
 import socket
 import sys
+import weakref
 from collections.abc import Callable
 from typing import Final
 
@@ -62,11 +63,20 @@ def at_exit(function: Callable[[], None]) -> None:
     def call_once() -> None:  # and not in a fork
         waiting.pop(os.getpid(), lambda: None)()
 
+    weakref.finalize(
+        at_exit, int
+    )  # the first one registers all finalizers, which remove files: they run later
     atexit.register(call_once)
     if "multiprocessing.util" in sys.modules:
         from multiprocessing import util
 
         util.Finalize(None, call_once, exitpriority=0)
+
+
+def ends_normally() -> bool:
+    """At the exit, return whether neither an error nor Ctrl-C has ended the program, and it is no
+    notebook."""
+    return not _is_notebook() and (hasattr(sys, "ps1") or not hasattr(sys, "last_value"))
 
 
 def _is_notebook() -> bool:

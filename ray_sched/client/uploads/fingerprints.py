@@ -6,7 +6,7 @@ Calls with the same `key` run only once if both fingerprints are equal. Comments
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from ray_sched.code.captured import Captured
@@ -24,16 +24,30 @@ def fingerprint_of(captured: Captured) -> str:
 def hash_arguments(arguments: Iterable[cb.Arguments]) -> None:
     """Set the field `hash` of each."""
     for given in arguments:
-        hashes = [*map(_argument, given.values)]
+        hashes = _arguments(given.values)
         by_name = sorted(zip(reversed(given.keywords), reversed(hashes), strict=False))
         positional = hashes[: len(hashes) - len(by_name)]
         given.hash = hashlib.sha256(repr((positional, by_name)).encode()).digest()
 
 
-def _argument(argument: cb.Value) -> str:
+def _arguments(values: Sequence[cb.Value]) -> list[str]:
+    hashes: dict[int, str] = {}
+    for place, value in enumerate(values):
+        if place in hashes:
+            continue
+        if value.shared and value.joined:  # they have no pickles of their own
+            for index, offset in enumerate((0, *value.joined)):
+                hashes[place + offset] = _argument(value, index)
+        else:
+            hashes[place] = _argument(value)
+    return [hashes[place] for place in range(len(values))]
+
+
+def _argument(argument: cb.Value, index: int | None = None) -> str:
     code: list[Any] = []
     try:
-        digest = hash_of(from_value(argument), code.append)
+        obj = from_value(argument)
+        digest = hash_of(obj if index is None else obj[index], code.append)
     except Exception:  # only executors can read it
         return hashlib.sha256(argument.SerializeToString(deterministic=True)).hexdigest()
     return "\n".join([digest, *sorted(_references(Captured(*code)))])

@@ -96,16 +96,36 @@ class ArgumentReader:
                 if request.header.is_dag and request.header.fields.has_files and not request.position:
                     self._check_files(request)
                 values = message.values[:]
-                arguments = [
-                    self._file(value, request) if value.shared else from_value(value) for value in values
-                ]
+                arguments = self._objects(values, request)
+            keywords: Sequence[str] = message.keywords or ()
+            if indexes := message.indexes:
+                keywords = message.called_with
+                arguments[-len(indexes) :] = [arguments[index] for index in indexes]
             if spreads:
                 arguments = spread(arguments, values)
             if request.given:
                 arguments += arguments_for_next(request.given[0], spreads)
         except BaseException as error:
             return Failed(error)
-        return arguments, message.keywords or ()
+        return arguments, keywords
+
+    def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
+        objects: list[Any] = []
+        joined: dict[int, Any] = {}
+        for value in values:
+            if joined and len(objects) in joined:
+                objects.append(joined.pop(len(objects)))
+            elif value.shared or value.joint:
+                obj = self._file(value, request) if value.shared else from_value(cb.Value(body=value.joint))
+                if value.joined:
+                    obj, *others = obj
+                    joined.update(
+                        zip([len(objects) + offset for offset in value.joined], others, strict=True)
+                    )
+                objects.append(obj)
+            else:
+                objects.append(from_value(value))
+        return objects
 
     def _check_files(self, request: RunRequest) -> None:
         """Open the files of all functions of a chain, so that none is missing after the first one has run."""

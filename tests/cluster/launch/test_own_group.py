@@ -195,6 +195,23 @@ def test_an_async_function_that_blocks_is_stopped_too(client):
     assert client.submit(abs, -1).result(60) == 1
 
 
+def test_a_normal_end_waits_for_the_calls_of_its_own_group(tmp_path):
+    code = """
+import pathlib, time, numpy, ray_sched
+
+def save(data, file):
+    time.sleep(1)
+    file.write_text(str(len(data)))
+
+client = ray_sched.start({"web.port": 0}, executors=1)
+client.submit(save, client.submit(numpy.ones, 100_000), pathlib.Path("first").absolute())
+client.submit(save, numpy.ones(200_000), pathlib.Path("second").absolute())
+"""
+    environment = {**os.environ, "RAY_SCHED_STATE_DIR": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, check=True)
+    assert [(tmp_path / name).read_text() for name in ("first", "second")] == ["100000", "200000"]
+
+
 @pytest.mark.usefixtures("without_extras")
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"
