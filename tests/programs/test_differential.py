@@ -1,0 +1,192 @@
+"""Hypothesis builds small programs from parts. Their calls must give what `differential.Reference` gives.
+
+The programs avoid the differences that docs/semantics.md lists. `EXAMPLES=500` runs more, and random ones.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from hypothesis import Phase, given, note, settings
+from hypothesis import strategies as st
+
+from tests.programs.conftest import Program
+
+TOOLS = """
+import functools
+import numpy
+
+class Box:
+    def __init__(self, items):
+        self.items = items
+
+def make(kind, size, first):
+    items = [float(first)] + [0.5] * (size - 1)
+    if kind in ("text", "bytes"):
+        return str(first) * size if kind == "text" else b"%d" % first * size
+    return {"list": list, "array": numpy.array, "box": Box, "dict": lambda items: {"w": items}}[kind](items)
+
+def inner(value):
+    while isinstance(value, (dict, Box, tuple)):
+        value = value["w"] if type(value) is dict else value[0] if type(value) is tuple else value.items
+    return value
+
+def change(value):
+    if not isinstance(inner(value), (str, bytes)):
+        inner(value)[0] += 1
+
+def show(value):
+    return [type(value).__name__, len(inner(value)), str(inner(value)[0])]
+
+def noting(function):
+    @functools.wraps(function)
+    def wrapper(*args, **keywords):
+        return [function(*args, **keywords), len(args), [*keywords]]
+    return wrapper
+
+state = make("list", 1, 0)
+
+def read():
+    return state
+
+class Config:
+    state = make("list", 1, 0)
+"""
+MAIN = """
+import functools
+import tools
+from tools import Box, change, make, show
+
+class Own:
+    pass
+
+def enclosing():
+    def read():
+        return held
+    def write(value):
+        nonlocal held
+        held = value
+    held = None
+    return read, write
+
+read_cell, write_cell = enclosing()
+box = Box(None)
+
+def default(value=None):
+    return value
+
+def work(a, b):
+    change(a)
+    return [show({read}), show(a), show(b)]
+
+class Worker:
+    def __init__(self, own):
+        self.own = own
+
+    def __call__(self, a, b):
+        change(self.own)
+        return [work(a, b), show(self.own)]
+
+    @classmethod
+    def of_class(cls, a, b):
+        return work(a, b)
+
+def with_own(own, a, b):
+    return Worker(own)(a, b)
+
+@functools.cache
+def cached():
+    return show({read})
+
+calls = []
+"""
+PLACES = [
+    ("state", "state = {}"),
+    ("tools.state", "tools.state = {}"),
+    ("tools.read()", "tools.state = {}"),
+    ("tools.Config.state", "tools.Config.state = {}"),
+    ("Own.state", "Own.state = {}"),
+    ("box.items", "box.items = {}"),
+    ("read_cell()", "write_cell({})"),
+    ("default()", "default.__defaults__ = ({},)"),
+]
+"""How a function reads its state, and how the program sets that."""
+CALLABLES = [
+    "work",
+    "lambda a, b: work(a, b)",
+    "lambda a, b: [cached(), work(a, b)]",
+    "lambda a, b, steps=[work]: steps[0](a, b)",
+    "tools.noting(work)",
+    "Worker.of_class",
+    "Worker({own})",
+    "Worker({own}).__call__",
+    "functools.partial(with_own, {own})",
+]
+SECOND_ARGUMENTS = [
+    "w",
+    "{'w': w}",
+    "(Box(w),)",
+    "other",
+    "pool.stand_in('shared', w)",
+    "pool.stand_in('future', w)",
+]
+VALUE_OF_ITS_OWN = "make('array', 10_000, 0)"
+APART = ("function", "dag")
+PHASES = [Phase.generate]
+"""The programs are short, and shrinking one takes minutes."""
+# On both sides of the limits for plain lists, short texts, and files.
+VALUES = st.builds(
+    "make({!r}, {}, {})".format,
+    st.sampled_from(["list", "array", "box", "dict", "text", "bytes"]),
+    st.sampled_from([1, 100, 101, 1000, 1001, 7000, 8192, 65_536]),
+    st.integers(1, 9),
+)
+
+
+@st.composite
+def programs(draw: st.DrawFn) -> str:
+    read, write = draw(st.sampled_from(PLACES))
+    lines = [write.format(draw(VALUES)), f"w, other = {draw(VALUES)}, {draw(VALUES)}"]
+    changes = st.one_of(
+        st.sampled_from(["change(w)", "change(other)", f"change({read})"]), VALUES.map(write.format)
+    )
+    for _ in range(draw(st.integers(1, 4))):
+        way = draw(st.sampled_from(["submit", "map", "iterator", "function", "dag", "joblib"]))
+        # Only `submit` and `map` put a function into the pickle of its arguments.
+        own = draw(st.sampled_from(["make('list', 1, 0)", VALUE_OF_ITS_OWN, *["w"] * (way not in APART)]))
+        function = draw(st.sampled_from(CALLABLES)).format(own=own)
+        second = draw(st.sampled_from(SECOND_ARGUMENTS[: -1 if way == "joblib" else None]))
+        by_keyword = way not in ("map", "iterator") and draw(st.booleans())
+        arguments = f"(w,), {{'b': {second}}}" if by_keyword else f"(w, {second}), {{}}"
+        count = draw(st.sampled_from([1, 2, 18] if way != "joblib" else [2]))
+        lines.append(f"calls.append(pool.call({way!r}, {function}, {arguments}, {count}))")
+        lines += draw(st.lists(changes, max_size=2))
+    return MAIN.format(read=read) + "\n".join(lines) + "\n"
+
+
+def test_calls_give_what_they_give_in_a_copy_of_the_program(program: Program, group: str) -> None:
+    numbers, examples = itertools.count(), os.environ.get("EXAMPLES")
+    command = [sys.executable, Path(__file__).with_name("differential.py")]
+    environment = {**os.environ, "RAY_SCHED_HOST": group}
+
+    @settings(max_examples=int(examples or 20), derandomize=not examples, database=None, phases=PHASES)
+    @given(programs())
+    def compare(main: str) -> None:
+        folder = str(next(numbers))
+        program.write({f"{folder}/main.py": main, f"{folder}/tools.py": TOOLS})
+        note(main.partition("def cached():")[2])
+        assert runs.stdin is not None and runs.stdout is not None
+        print(program.folder / folder, file=runs.stdin, flush=True)
+        expected, got = json.loads(runs.stdout.readline())
+        assert isinstance(expected, list), expected
+        assert got == expected
+
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
+    ) as runs:
+        compare()
