@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, Type
 from ray_sched.client import tracing
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.dags import RemoteDag
-from ray_sched.client.functions import RemoteFunction, apply, plain
+from ray_sched.client.functions import RemoteFunction, applying, plain
 from ray_sched.client.future import Future
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
@@ -251,7 +251,7 @@ class Client(StoredValues, concurrent.futures.Executor):
             ```
         """
         if type(fn) not in _WITHOUT_OBJECTS and _shares_objects(fn, (*args, *kwargs.values())):
-            fn, args = apply, (fn, *args)
+            fn, args = applying([fn]), (fn, *args)
         may_split = self.has_only_ours and not kwargs and tracing.current() is None
         if may_split and (parts := self._closures.split(fn)) is not None:
             fn, args = parts[0], (parts[1], *args)
@@ -339,7 +339,7 @@ class Client(StoredValues, concurrent.futures.Executor):
 
     def _call_item(self, fn: Any, remote: Callable[..., Future[Any]], *item: Any) -> Future[Any]:
         if _shares_objects(fn, item):
-            remote, item = self._latest_functions.of(apply), (fn, *item)
+            remote, item = self._latest_functions.of(applying([fn])), (fn, *item)
         return remote(*item)
 
     def cancel(self, id: str, *, force: bool = True, timeout_s: float | None = None) -> bool:

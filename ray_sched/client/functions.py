@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
@@ -14,10 +15,11 @@ from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import Registration, qualified_name
-from ray_sched.code.captured import HasFunction
+from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import RaySchedError
 from ray_sched.pickling import by_value
+from ray_sched.serialization import own_modules
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -49,16 +51,33 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     return by_value(call, plain, function)
 
 
-def apply(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
-    """Call a function that has to be in one pickle with its arguments."""
-    return function(*args, **keywords)
+def applying(callables: Iterable[Any]) -> Callable[..., Any]:
+    """Return a function that calls its first argument with the others.
+
+    It refers to the code of these callables: large variables travel only with the function of a call.
+    """
+    own_modules.find()
+    code = map(_code_of, callables)
+    return _applying(tuple(dict.fromkeys(each for each in code if not is_imported(each))))
 
 
-def _apply(_: None) -> Any:
-    return apply
+@lru_cache(maxsize=16)
+def _applying(code: tuple[Any, ...]) -> Callable[..., Any]:
+    def ray_sched_apply(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> Any:
+        _ = code
+        return function(*args, **keywords)
+
+    return by_value(ray_sched_apply, _applying, code)
 
 
-by_value(apply, _apply, None)
+def _code_of(function: Any) -> Any:
+    """Return the function or class that has the code of a callable."""
+    while type(function) is partial:
+        function = function.func
+    if type(function) is MethodType:
+        function = function.__self__
+    return function if is_code(function) else type(function)
+
 
 # --- in the client ---
 

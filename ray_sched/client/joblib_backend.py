@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager
-from functools import lru_cache, partial
-from types import MethodType
 from typing import Any, Final
 
 from joblib.parallel import ParallelBackendBase, parallel_config, register_parallel_backend
 
-from ray_sched.code.captured import is_code, is_imported
-from ray_sched.pickling import by_value
+from ray_sched.client.functions import applying
 
 NAME: Final = "ray_sched"
 """The name of this backend for joblib."""
@@ -37,11 +34,7 @@ class Backend(ParallelBackendBase):  # type: ignore[misc]
 
     def submit(self, batch: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Future[Any]:
         assert self._client is not None
-        # Large variables travel only with the function of a call, and not with code in its arguments.
-        functions = {id(item[0]): item[0] for item in getattr(batch, "items", ())}
-        code = [_code_of(function) for function in functions.values()]
-        own = tuple(dict.fromkeys(each for each in code if not is_imported(each)))
-        future = self._client.submit(_runner(own) if own else _run, batch)
+        future = self._client.submit(applying(item[0] for item in getattr(batch, "items", ())), batch)
         if callback is not None:
             future.add_done_callback(callback)
         return future
@@ -59,29 +52,6 @@ def config(client: Executor) -> AbstractContextManager[Any]:
     """Return a context in which joblib uses this backend."""
     context: AbstractContextManager[Any] = parallel_config(NAME, n_jobs=-1, client=client)
     return context
-
-
-def _run(batch: Callable[[], Any]) -> Any:
-    return batch()
-
-
-def _code_of(function: Any) -> Any:
-    """Return the function or class that has the code of a callable."""
-    while type(function) is partial:
-        function = function.func
-    if type(function) is MethodType:
-        function = function.__self__
-    return function if is_code(function) or is_imported(function) else type(function)
-
-
-@lru_cache(maxsize=16)
-def _runner(code: tuple[Any, ...]) -> Callable[..., Any]:
-    """Return a function like `_run` that refers to this code."""
-
-    def ray_sched_batch(batch: Callable[[], Any], code: object = code) -> Any:
-        return batch()
-
-    return by_value(ray_sched_batch, _runner, code)
 
 
 register_parallel_backend(NAME, Backend)

@@ -66,6 +66,20 @@ for w in ([0], [0] * 100_000, numpy.zeros(2), numpy.zeros(100_000)):
     assert lines == ["1 1 1 1 1 1 1 1 1 1 0"] * 4
 
 
+def test_large_variables_travel_with_a_callable_that_is_sent_as_an_argument(program: Program) -> None:
+    program.write({"tables.py": "table = []\ndef size(*_): return len(table)"})
+    lines = run(program, """
+import joblib, tables
+
+tables.table, w = [0.5] * 10_000, [0]
+print(client.submit(functools.partial(tables.size, w), w).result())
+tables.table = [0.5] * 20_000
+with client.joblib():
+    print(joblib.Parallel()([joblib.delayed(tables.size)()] * 2))
+""")  # fmt: skip
+    assert lines == ["10000", "[20000, 20000]"]
+
+
 def test_the_items_of_a_map_are_calls_of_their_own(program: Program) -> None:
     lines = run(program, """
 def add(seen, x):

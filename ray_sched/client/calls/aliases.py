@@ -20,6 +20,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
 from ray_sched.reference import CloudburstReference
+from ray_sched.serialization import own_modules
 
 SMALL_BYTES: Final = 4096
 _ALONE: Final = CONSTANTS | {Future, Shared, CloudburstReference}
@@ -97,5 +98,6 @@ def _leave_out(buffer: pickle.PickleBuffer) -> bool:
 def _has_state(obj: Any) -> bool:
     kind = type(obj)
     if kind is FunctionType or kind is BuiltinFunctionType:
+        own_modules.find()
         return not is_imported(obj)
     return not issubclass(kind, (_WITHOUT_STATE, getattr(sys.modules.get("numpy"), "dtype", ())))
