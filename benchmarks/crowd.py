@@ -4,8 +4,7 @@
 
 They live on IP and the addresses after it, `PER_IP` on each, and tell their status every 5 s each, as
 executors do by default. Whoever asks at CONTROL on IP is told how many calls arrived so far; who asks with
-`IP RATE` has that many statuses a second sent there instead, until asked for `usual`. They are GPU
-executors, which get no one-shot calls; whoever asks with `cpu` makes them the others, all of them free.
+`IP RATE` has that many statuses a second sent there instead, until asked for `usual`.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ def statuses(first: str, count: int, functions: int, kind: internal_pb2.Executor
     for number, (ip, tid) in enumerate(itertools.product(ips(first, count), range(PER_IP))):
         held = [crowd_function((number + step) % functions) for step in range(3)] if functions else []
         status = internal_pb2.ThreadStatus(
-            ip=ip, tid=tid, functions=held, utilization=0.1, running=True, type=kind, has_load=True
+            ip=ip, tid=tid, functions=held, utilization=0.1, running=True, type=kind
         )
         made.append(status.SerializeToString())
     return made[:count]
@@ -70,16 +69,12 @@ def main() -> None:
     while True:
         if control.poll(int(STEP_S * 1000)):
             asked = control.recv().decode().split()
-            if asked == ["cpu"]:
-                told = itertools.cycle(statuses(first, count, functions, internal_pb2.CPU))
-            elif asked:
+            if asked:
                 ip, rate = (asked[0], float(asked[1])) if len(asked) == 2 else usual
                 out.close(0)
                 out = context.socket(zmq.PUSH)
                 out.connect(tcp(ip, STATUS))
             control.send(str(drain.arrived).encode())
-            if asked == ["cpu"]:
-                due += count
         now = time.monotonic()
         due += rate * (now - at)
         at = now

@@ -1,12 +1,9 @@
-"""Played executors: one process that takes what executors get, and throws it away.
+"""Played original executors: one process that takes what executors get, and throws it away.
 
     python -m benchmarks.executors IP SCHEDULER_IP COUNT
 
-They accept every pin, tell a scheduler their status once a second, and soon after calls that they have run
-all that was sent to them, as ours do. Whoever asks at CONTROL on IP is
-told how many schedules, triggers and calls arrived so far; who asks with a number has pins answered that
-many milliseconds later from then on. After `original`, statuses name no load, as those of original
-executors; `ours` ends that.
+They accept every pin, and send a scheduler their status once a second. A request to CONTROL on IP returns how
+many schedules and triggers have arrived. A number in it delays the answers to pins by so many milliseconds.
 """
 
 from __future__ import annotations
@@ -23,16 +20,13 @@ from typing import Final
 import zmq
 
 from benchmarks.helper import end_with_parent, say_ready
-from ray_sched.core.calls.call_messages import NUMBER_TAG
 from ray_sched.core.pins.events import answer_name
-from ray_sched.core.placement.executor_table import COUNT_MASK
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.ports import PIN_ACCEPT, STATUS, WIDE, tcp
 
 CONTROL: Final = 4998
 STATUS_PERIOD_S: Final = 1.0
-LOAD_PERIOD_S: Final = 0.02
 LAYOUT: Final = WIDE
 """Of all that is measured here: it has room for thousands of executors on a few addresses."""
 
@@ -47,13 +41,12 @@ class Drain:
         for address in addresses:
             self._socket.bind(address)
         self.arrived = 0
-        self.last = b""
         threading.Thread(target=self._run, daemon=True).start()
 
     def _run(self) -> None:
         receive = self._socket.recv
         for arrived in itertools.count(1):
-            self.last = receive()
+            receive()
             self.arrived = arrived
 
 
@@ -63,9 +56,7 @@ class Pins:
     def __init__(self, context: zmq.Context[zmq.SyncSocket], ip: str, scheduler_ip: str, count: int) -> None:
         self._ip = ip
         self._functions: list[set[str]] = [set() for _ in range(count)]
-        self._received = 0
         self.delay_s = 0.0
-        self.has_load = True
         self.due: deque[tuple[float, int, str]] = deque()
         """When which of them is to answer the pin of which function."""
         self.sockets: dict[zmq.SyncSocket, tuple[str, int]] = {}
@@ -94,7 +85,7 @@ class Pins:
         while self.due and time.monotonic() >= self.due[0][0]:
             _, tid, function = self.due.popleft()
             self.report(tid)
-            name = answer_name((self._ip, tid), function) if self.has_load else ""
+            name = answer_name((self._ip, tid), function)
             self._answers.send(cb.GenericResponse(success=True, response_id=name).SerializeToString())
 
     def report(self, tid: int) -> None:
@@ -105,22 +96,8 @@ class Pins:
             functions=functions,
             utilization=0.1,
             running=True,
-            has_load=self.has_load,
         )
-        if self._received and self.has_load:
-            status.received.append(self._received)
-        for function in functions:
-            status.run_times.add(function=function, microseconds=1)
         self._statuses.send(status.SerializeToString())
-
-    def note_received(self, message: bytes) -> None:
-        """The number in one message stands for all that any of them was sent: whatever comes before a quarter
-        of all numbers later counts as received."""
-        at = message.rfind(NUMBER_TAG)
-        if at >= 0:
-            number = int.from_bytes(message[at + len(NUMBER_TAG) :][:8], "little")
-            ingress, count = number >> 32, number & COUNT_MASK
-            self._received = ingress << 32 | (count + COUNT_MASK // 4) & COUNT_MASK
 
     def report_all(self) -> None:
         for tid in range(len(self._functions)):
@@ -140,17 +117,13 @@ def main() -> None:
     for socket in (*pins.sockets, control):
         poller.register(socket, zmq.POLLIN)
     say_ready()
-    next_status = next_load = time.monotonic()
-    reported = 0
+    next_status = time.monotonic()
     while True:
-        until = min(next_status, next_load, pins.due[0][0] if pins.due else next_status)
+        until = min(next_status, pins.due[0][0] if pins.due else next_status)
         for socket, _ in poller.poll(max(0, math.ceil((until - time.monotonic()) * 1e3))):
             if socket is control:
                 asked = control.recv()
-                if asked in (b"ours", b"original"):
-                    pins.has_load = asked == b"ours"
-                    pins.report_all()
-                elif asked:
+                if asked:
                     pins.delay_s = float(asked) / 1e3
                 control.send(str(drain.arrived).encode())
             else:
@@ -159,12 +132,6 @@ def main() -> None:
         if time.monotonic() >= next_status:
             pins.report_all()
             next_status = time.monotonic() + STATUS_PERIOD_S
-        if time.monotonic() >= next_load:
-            if drain.arrived != reported:
-                reported = drain.arrived
-                pins.note_received(drain.last)
-                pins.report_all()
-            next_load = time.monotonic() + LOAD_PERIOD_S
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     python -m benchmarks.floor IP EXECUTORS_IP
 
-binds on IP the ports of a DAG call and of a one-shot call, one that answers what it was asked, and one for
+binds on IP the ports of a DAG call, one that answers what it was asked, and one for
 executors' statuses, which are parsed and forgotten. Each loop is alone in its process while it is
 measured: the others wait in `poll`.
 """
@@ -27,12 +27,11 @@ class Floor:
     def __init__(self, ip: str, executors_ip: str) -> None:
         self._context: zmq.Context[zmq.SyncSocket] = zmq.Context()
         self._dag_calls = self._bind(ip, DAG_CALL)
-        self._calls = self._bind(ip, FUNCTION_CALL)
         self._echo = self._bind(ip, CONNECT)
         self._statuses = self._bind(ip, STATUS, zmq.PULL)
         pushes = {
             (base, tid): self._connect(tcp(executors_ip, base + tid))
-            for base in (LAYOUT.schedule, LAYOUT.trigger, LAYOUT.call)
+            for base in (LAYOUT.schedule, LAYOUT.trigger)
             for tid in range(payloads.EXECUTORS)
         }
         self._dag_sends = {
@@ -45,12 +44,10 @@ class Floor:
             ]
             for length in payloads.CHAINS
         }
-        self._call_push = pushes[LAYOUT.call, 0]
-        self._forwarded = payloads.forwarded_call()
         self._reply = payloads.response()
 
     def run(self) -> None:
-        plays = {self._dag_calls: self.dag_call, self._calls: self.call, self._echo: self.echo}
+        plays = {self._dag_calls: self.dag_call, self._echo: self.echo}
         plays[self._statuses] = self.status
         poller = zmq.Poller()
         for socket in plays:
@@ -71,12 +68,6 @@ class Floor:
         for push, raw in self._dag_sends[call.name]:
             push.send(raw)
         self._dag_calls.send_multipart((client, empty, self._reply))
-
-    def call(self) -> None:
-        client, empty, body = self._calls.recv_multipart(zmq.NOBLOCK)
-        cb.FunctionCall.FromString(body)
-        self._call_push.send(self._forwarded)
-        self._calls.send_multipart((client, empty, self._reply))
 
     def echo(self) -> None:
         self._echo.send_multipart(self._echo.recv_multipart(zmq.NOBLOCK))

@@ -61,10 +61,6 @@ def dag_call(length: int, references: int = 0) -> bytes:
     ).SerializeToString()
 
 
-def one_shot_call() -> bytes:
-    return cb.FunctionCall(name=function_name(0), arguments=argument()).SerializeToString()
-
-
 def schedules(length: int, ip: str) -> list[bytes]:
     """What the executors of a chain's call are sent, one for each function."""
     dag = chain(length)
@@ -90,13 +86,6 @@ def trigger() -> bytes:
     return cb.DagTrigger(
         id=str(uuid.uuid4()), target_function=function_name(0), source="BEGIN"
     ).SerializeToString()
-
-
-def forwarded_call() -> bytes:
-    """What an executor is sent of a one-shot call: the same with a key for its result."""
-    call = cb.FunctionCall.FromString(one_shot_call())
-    call.response_key = str(uuid.uuid4())
-    return call.SerializeToString()
 
 
 def response() -> bytes:

@@ -32,15 +32,10 @@ LARGE: Final = (LARGE_EXECUTORS_IP, CROWD_IP)
 # To reach, as ratios to the floor of the same run, or to the load that a row compares with.
 DAG_SHARE: Final = 0.65
 DAG_TIMES: Final = 1.7
-CALL_SHARE: Final = 0.80
-CALL_TIMES: Final = 1.25
-ORIGINAL_SHARE: Final = 0.75
 SCALE_TIMES: Final = 1.10
 REFERENCES_TIMES: Final = 1.5
 P99_TIMES: Final = 1.5
 CREATE_TIMES: Final = 1.25
-SPREAD_S: Final = 5.0
-SWITCH_S: Final = 5.0
 SATURATING: Final = 32
 """Clients with whom both cores are full: rounds differ by more then than their usual number levels out."""
 
@@ -60,16 +55,9 @@ def echo(ip: str, executors: tuple[str, ...]) -> Target:
     return Target(ip, CONNECT, b"", 0, executors, lambda reply: True)
 
 
-def one_shot(ip: str, executors: tuple[str, ...]) -> Target:
-    return Target(ip, FUNCTION_CALL, payloads.one_shot_call(), 1, executors, payloads.succeeded)
-
-
 def chain(length: int, ip: str, executors: tuple[str, ...], references: int = 0) -> Target:
-    """The floor sends a schedule for each function and a trigger, as legacy executors need it; ours sends the
-    chain as one message."""
-    request = payloads.dag_call(length, references)
-    messages = length + 1 if ip == FLOOR_IP else 1
-    return Target(ip, DAG_CALL, request, messages, executors, payloads.succeeded)
+    """Original executors get a schedule for each function, and a trigger."""
+    return Target(ip, DAG_CALL, payloads.dag_call(length, references), length + 1, executors, payloads.succeeded)
 
 
 Load = Callable[[str, tuple[str, ...]], Target]
@@ -92,37 +80,6 @@ def against_floor(
     return rounds.result(row, clients, "ours", "floor", check)
 
 
-def for_original(length: int, bench: Bench, row: str, clients: int) -> Result:
-    """Ours against the floor, for executors that never report their load. They get the same messages from
-    both."""
-    ours = chain(length, SMALL_IP, SMALL)
-    with ExitStack() as running:
-        _await_messages(bench, "original", ours, length + 1)
-        running.callback(_await_messages, bench, "ours", ours, 1)
-        targets = {
-            "floor": chain(length, FLOOR_IP, SMALL),
-            "ours": replace(ours, messages_per_call=length + 1),
-        }
-        rounds = bench.rounds(clients, targets, 3 if clients == SATURATING else 1)
-    share = rounds.ratio("calls_per_s", "ours", "floor")
-    return rounds.result(row, clients, "ours", "floor", Check("share", share, ORIGINAL_SHARE, at_least=True))
-
-
-def _await_messages(bench: Bench, kind: str, target: Target, messages: int) -> None:
-    """Let the executors report as this kind, until a call is sent to them as so many messages."""
-    before = bench.control(SMALL_EXECUTORS_IP, kind)
-    deadline = time.monotonic() + SWITCH_S
-    while True:
-        ask(target.ip, target.port, target.request)
-        time.sleep(0.05)  # for messages beyond the expected ones
-        arrived = bench.control(SMALL_EXECUTORS_IP)
-        if arrived - before == messages:
-            return
-        if time.monotonic() > deadline:
-            raise NoReplyError(f"a call is sent as {arrived - before} messages, not {messages}")
-        before = arrived
-
-
 def at_scale(target: Load, bench: Bench, row: str, clients: int) -> Result:
     """A group that knows 3,000 executors, 300 DAGs and 10,000 cached keys, against one with 3, 3 and 0."""
     targets = {"small": target(SMALL_IP, SMALL), "large": target(LARGE_IP, LARGE)}
@@ -133,16 +90,6 @@ def at_scale(target: Load, bench: Bench, row: str, clients: int) -> Result:
         cost = 1 / rounds.ratio("calls_per_s", "large", "small")
     check = Check("cost times", cost, SCALE_TIMES, at_least=False)
     return rounds.result(row, clients, "large", "small", check)
-
-
-def spread(bench: Bench, row: str, clients: int) -> Result:
-    """One-shot calls when all of 3,000 executors are free: each goes over another connection."""
-    small, large = one_shot(SMALL_IP, SMALL), one_shot(LARGE_IP, LARGE)
-    bench.control(CROWD_IP, "cpu")
-    deadline = time.monotonic() + SPREAD_S
-    while time.monotonic() < deadline:  # until nearly all connections are there
-        load.run(tcp(LARGE_IP, FUNCTION_CALL), large.request, 32, 1.0, warm_up_s=0.1)
-    return bench.rounds(clients, {"small": small, "large": large}).result(row, clients, "large", "small")
 
 
 def with_references(bench: Bench, row: str, clients: int) -> Result:
@@ -203,24 +150,14 @@ def with_create(bench: Bench, row: str, clients: int) -> Result:
 ROWS: Final = (
     Row("echo", 1, True, partial(against_floor, echo, 0, 0)),
     *(
-        Row("one-shot", clients, clients != 32, partial(against_floor, one_shot, CALL_SHARE, CALL_TIMES))
-        for clients in (1, 8, 32)
-    ),
-    *(
         Row(name, clients, True, partial(against_floor, target, DAG_SHARE, DAG_TIMES))
         for name, target in (("chain of 3", CHAIN_3), ("chain of 10", CHAIN_10))
         for clients in (1, 8, 32)
-    ),
-    *(
-        Row(f"chain of {length}, original executors", clients, False, partial(for_original, length))
-        for length in (3, 10)
-        for clients in (8, 32)
     ),
     Row("chain of 3, while a DAG is created", 8, False, with_create),
     *(
         Row(f"{name}, at scale", clients, False, partial(at_scale, target), large=True)
         for name, target, counts in (
-            ("one-shot", one_shot, (1, 8)),
             ("chain of 3", CHAIN_3, (1, 8, 32)),
             ("chain of 10", CHAIN_10, (1, 8, 32)),
         )
@@ -228,5 +165,4 @@ ROWS: Final = (
     ),
     Row("chain of 3, 4 references", 8, False, with_references, large=True),
     Row("chain of 3, 5,000 statuses/s", 8, False, with_statuses, large=True),
-    Row("one-shot, spread over 3,000", 8, False, spread, large=True),
 )
