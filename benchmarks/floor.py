@@ -18,7 +18,7 @@ from benchmarks.executors import LAYOUT
 from benchmarks.helper import end_with_parent, say_ready
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
-from ray_sched.wire.ports import CONNECT, DAG_CALL, FUNCTION_CALL, STATUS, tcp
+from ray_sched.wire.ports import CONNECT, DAG_CALL, STATUS, tcp
 
 
 class Floor:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from benchmarks import load, payloads
+from benchmarks import payloads
 from benchmarks.bench import Bench, Check, Result, Target
-from benchmarks.scheduler import NoReplyError, ask
 from benchmarks.stage import (
     CROWD_IP,
     FLOOR_IP,
@@ -21,7 +18,7 @@ from benchmarks.stage import (
     SMALL_IP,
     Creating,
 )
-from ray_sched.wire.ports import CONNECT, DAG_CALL, FUNCTION_CALL, tcp
+from ray_sched.wire.ports import CONNECT, DAG_CALL
 
 STATUSES_A_SECOND: Final = 5000
 PIN_DELAY_MS: Final = 200
@@ -57,7 +54,9 @@ def echo(ip: str, executors: tuple[str, ...]) -> Target:
 
 def chain(length: int, ip: str, executors: tuple[str, ...], references: int = 0) -> Target:
     """Original executors get a schedule for each function, and a trigger."""
-    return Target(ip, DAG_CALL, payloads.dag_call(length, references), length + 1, executors, payloads.succeeded)
+    return Target(
+        ip, DAG_CALL, payloads.dag_call(length, references), length + 1, executors, payloads.succeeded
+    )
 
 
 Load = Callable[[str, tuple[str, ...]], Target]

@@ -187,7 +187,6 @@ def chain(row: str, client: Client, ray: Any) -> Result:
 
 
 def tasks(row: str, client: Client, ray: Any) -> Result:
-
     task = ray.remote(increment)
     with start_dask() as dask:
         return compare(
@@ -197,6 +196,7 @@ def tasks(row: str, client: Client, ray: Any) -> Result:
                 "Ray tasks": lambda: total_ms(lambda: ray.get([task.remote(x) for x in range(TASKS)])),
                 "Dask": lambda: total_ms(lambda: dask.gather(dask.map(increment, range(TASKS), pure=False))),
             },
+            {"Ray tasks": 0.03},
         )
 
 
