@@ -185,6 +185,7 @@ class Program(Process):
         ingress = self.world.ingress
         self.kill()
         self.has_vanished = True
+        self.calls.sent.clear()  # or a read from the store would still lead to a retry
         for future in self.futures:
             future.work.are_files_gone = True
         for key, link in self.world.links.items():
