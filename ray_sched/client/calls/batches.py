@@ -88,7 +88,7 @@ class Batches:
                 failure = error
             finally:  # only now: another thread must not find the list empty, and overtake them
                 self._calls, self._bytes = [], 0
-        self._on_reply(calls, failure)
+        self._on_reply(calls, [call.future.id for call in calls], failure)
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
@@ -121,13 +121,14 @@ class Batches:
         self.send()
 
     def _submit(self, calls: list[OpenCall]) -> None:
-        batches = []
+        batches, all_ids = [], []
         for header, group in groupby(calls, _header):
             batch = [*group]
             ids, arguments = [call.future.id for call in batch], [call.arguments for call in batch]
             batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
+            all_ids += ids
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
-        self._request(batches, calls[0], what, partial(self._on_reply, calls))
+        self._request(batches, calls[0], what, partial(self._on_reply, calls, all_ids))
 
     def _request(
         self,
@@ -140,10 +141,12 @@ class Batches:
         timeout_s = call.timeout_s + len(body) // SLOWEST_BYTES_PER_S
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
-    def _on_reply(self, calls: list[OpenCall], reply: list[bytes] | RaySchedError) -> None:
+    def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:
         refusals = _refusals(reply)
-        for call in calls:
-            if refusals and (refusal := refusals.get(call.future.id) or refusals.get("")):
+        for call, id in zip(calls, ids, strict=True):
+            if call.future.id != id:  # its error came first, and it is made again with another id
+                continue
+            if refusals and (refusal := refusals.get(id) or refusals.get("")):
                 self._on_refused(call, refusal)
             else:
                 call.is_accepted = True
