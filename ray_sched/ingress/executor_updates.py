@@ -220,7 +220,9 @@ class ExecutorUpdates:
         # machine it may take longer. Another machine may have failed, and then none comes.
         if will_restart and address[0] == self._config.host:
             self._owner.sessions.on_alive(address, now)  # the successor gets a whole time-out
-        elif not will_restart or executor is None or len(executor.runs) <= 1:
+        elif will_restart and executor is not None and len(executor.runs) > 1:
+            self._owner.sessions.on_died(address, pid, now, is_patient=True)
+        else:
             self._owner.sessions.on_died(address, pid, now)
             if not self.is_restored:
                 self._verdicts[address] = pid

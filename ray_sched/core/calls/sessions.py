@@ -61,6 +61,8 @@ class ExecutorSession:
         self.pid = self.oldest_report = 0
         """As in its latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
+        self.dead_pid = 0
+        """The latest process whose end Ray has reported. Its statuses may come later."""
         self.gone_at = math.inf
         """Set while a successor is awaited."""
 
@@ -91,7 +93,9 @@ class Sessions:
             lost = [] if session is None else [*session.calls.values()]
             session = self._begin(address, status.session, now)
         if session.pid != (pid := status.pid):
-            session.pid, session.gone_at = pid, math.inf
+            session.pid = pid
+            if pid != session.dead_pid:
+                session.gone_at = math.inf
             if session.sent < status.last_run < MAX_NUMBER:  # the clock was set back
                 session.sent = status.last_run + NUMBERS_PER_S
             self.send_heartbeat(session)
@@ -103,11 +107,15 @@ class Sessions:
         if (session := self.by_address.get(address)) is not None:
             session.alive_at = now
 
-    def on_died(self, address: Address, pid: int, now: float) -> None:
-        """Ray reports the end of a process; `pid` is 0 if it is not known which."""
-        session = self.by_address.get(address)
-        if session is not None and (not pid or session.pid in (0, pid)):
+    def on_died(self, address: Address, pid: int, now: float, *, is_patient: bool = False) -> None:
+        """Ray reports the end of a process; `pid` is 0 if it is not known which. If `is_patient`, the
+        successor has until the time-out."""
+        if (session := self.by_address.get(address)) is None:
+            return
+        # If the known process is dead already, this is a successor that has not reported.
+        if not is_patient and (not pid or session.pid in (0, pid, session.dead_pid)):
             session.gone_at = min(session.gone_at, now + SUCCESSOR_S)
+        session.dead_pid = pid
 
     def tick(self, now: float) -> Iterator[Lost]:
         """Send what is due, and end the sessions of executors that are gone."""
