@@ -30,6 +30,7 @@ _EVENTS: Final = {
     events.EXPAND: "its functions become calls of their own",
     events.CANCEL: "its executor is asked to stop it",
     events.STREAM: "its first item is sent",
+    events.GIVE_UP: "it gets an error, unless its executor has stored a result",
     events.STORE: "its result is stored",
 }
 
@@ -126,7 +127,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
     ends = [(at, Ended(*detail)) for at, event, detail in history if event in (events.END, events.STORE)]
     if ends:
         state, error = _ENDS.get(ends[0][1].kind, "failed"), ends[0][1].error
-    elif history and history[0][1] == events.HAND_OVER:
+    elif history and history[0][1] in (events.HAND_OVER, events.GIVE_UP):
         state, error = HANDED_OVER, ""
     elif owner.state_of(call) == SENT:
         state, error = RUNNING, ""
@@ -149,7 +150,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.detail[1] + offset if call.state == HELD and _is_pause(call.detail) else 0.0,
         call.header.is_dag,
         call.header.fields.as_json,
-        call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT else "",
+        call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT and not call.marks else "",
     )
 
 

@@ -2,6 +2,7 @@
 
 These store the result, or send it to the caller, and never say so. So such a call stays SENT until a
 time-out. If one of its executors ends before that, an error is stored for it, which gives way to a result.
+The call then stays in the table for a while, so that the next Ingress stores the error if this one is killed.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Final
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.results import Results
+from ray_sched.core.calls.table import GIVE_UP, CallTable
 from ray_sched.core.placement.executor import Address
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -26,7 +28,8 @@ INGRESS_ENDED: Final = "the scheduler ended before this call was done; the call 
 
 
 class HandedOver:
-    def __init__(self, results: Results, effects: Effects, timeout_s: float) -> None:
+    def __init__(self, table: CallTable, results: Results, effects: Effects, timeout_s: float) -> None:
+        self._table = table
         self._results = results
         self._effects = effects
         self._timeout_s = timeout_s
@@ -70,6 +73,7 @@ class HandedOver:
         self._results.keep(calls, now)
         for call in sorted(calls, key=lambda call: call.events[1]):
             self.add(call, min(now, call.events[1]))
+        self._fail(lambda call: GIVE_UP in call.marks, INGRESS_ENDED, now)
         last = max(self._calls.values(), default=0.0)
         # A continuation may have come back to that process.
         self._fail(
@@ -84,4 +88,7 @@ class HandedOver:
         for call in lost:
             del self._calls[call]
             self._effects.fallbacks.append((call.header.destination(call.id), error))
+        if unmarked := [call for call in lost if GIVE_UP not in call.marks]:
+            self._table.transition(unmarked, GIVE_UP, now)
+        self._results.keep(lost, now)
         self._results.release(lost, now)

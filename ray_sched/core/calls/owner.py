@@ -109,7 +109,7 @@ class CallOwner:
         self.effects = effects = Effects()
         self.sessions = Sessions(config, effects, unix_offset_s)
         self.results = Results(config, table, effects, nonce + 1)
-        self.handed_over = HandedOver(self.results, effects, config.scheduler.silent_call_timeout_s)
+        self.handed_over = HandedOver(table, self.results, effects, config.scheduler.silent_call_timeout_s)
         self.dispatcher = Dispatcher(config, self, table, executors, self.sessions, effects, policy, rng)
         self.counts = CallCounts()
         self.timers: list[tuple[float, int, Call]] = []

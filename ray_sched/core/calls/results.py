@@ -126,7 +126,7 @@ class Results:
                 self.release(held.popleft()[1], now)
 
     def keep(self, calls: Sequence[Call], now: float) -> None:
-        """Hold calls for clients that look them up after a restart."""
+        """Hold calls for a restart, or for clients that look them up after one."""
         if calls:
             self._hold(self._restored, calls, now + RESTORED_S)
 

@@ -16,6 +16,7 @@ from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT, Call, CallerId, 
 
 SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
 HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
+GIVE_UP: Final = "give up"
 FORGET: Final = "forget"
 FORGOTTEN: Final = "forgotten"
 
@@ -29,12 +30,13 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     RELEASE: {HELD: QUEUED},
     CANCEL: {SENT: SENT},  # it stays there until its executor has stopped it
     STREAM: {SENT: SENT},  # its caller has got an item
+    GIVE_UP: {SENT: SENT},  # on original executors: an error is stored, unless there is a result
     END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
     STORE: {DONE: DONE},  # the store has the result; with a key, only the store
     FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
 }
 """By event: the states in which it may happen, and the state that follows."""
-MARKS: Final = (CANCEL, STREAM)
+MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
 WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
 

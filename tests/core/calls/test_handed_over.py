@@ -6,6 +6,7 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.handed_over import EXECUTOR_ENDED, INGRESS_ENDED, LAST_SENDS_S
+from ray_sched.core.calls.results import RESTORED_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.group import CHAIN, Group, error_of
@@ -34,16 +35,28 @@ def test_callers_learn_where_the_result_will_be(group: Group) -> None:
 
 def test_a_call_gets_one_error_if_any_of_its_executors_ends(group: Group) -> None:
     group.call(CHAIN, "1")
+    group.confirm()
     group.owner.handed_over.on_executor_ended(("10.0.0.1", 2), group.now)
     assert errors(group) == {}
     for tid in 1, 0:
         group.owner.handed_over.on_executor_ended(("10.0.0.1", tid), group.now)
     assert EXECUTOR_ENDED in errors(group)["1"]
+    group.owner.results.expire(group.now + RESTORED_S)
     assert (len(group.effects.fallbacks), group.calls) == (1, {})
+
+
+def test_the_next_ingress_stores_the_error_of_a_call_that_was_given_up(group: Group) -> None:
+    group.call(CHAIN, "1")
+    group.owner.handed_over.on_executor_ended(("10.0.0.1", 0), group.now)
+    group.now += LAST_SENDS_S + 1
+    group.call(CHAIN, "last")
+    group.restart()
+    assert errors(group).keys() == {"1", "last"}
 
 
 def test_a_call_is_forgotten_after_a_time_out_unless_its_executor_is_silent(group: Group) -> None:
     group.call(CHAIN, "1")
+    group.confirm()
     end = group.now + group.config.scheduler.silent_call_timeout_s
     group.owner.handed_over.expire(end - 1, lambda address: False)
     group.owner.handed_over.expire(end, lambda address: address[1] == 1)

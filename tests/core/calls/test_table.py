@@ -21,7 +21,7 @@ LEGAL = {
     HELD: {"retry": HELD, "hold": HELD, "release": QUEUED, "end": DONE},
     SENT: {
         "return": QUEUED, "retry": HELD, "hold": HELD, "cancel": SENT, "stream": SENT, "end": DONE,
-        "forget": FORGOTTEN,
+        "give up": SENT, "forget": FORGOTTEN,
     },
     DONE: {"store": DONE, "forget": FORGOTTEN},
 }  # fmt: skip
