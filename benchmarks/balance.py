@@ -41,7 +41,7 @@ EXECUTORS: Final = 8
 MEAN_S: Final = 0.05
 KINDS: Final = ("one-shot", "DAG of one", "chain of three")
 SYSTEMS: Final = ("ours", "ray", "dask")
-MEAN_TIMES, P99_TIMES = 1.15, 1.2
+MEAN_TIMES, P99_TIMES = 1.10, 1.2
 """What ours is to reach against the ideal, where the load is at most..."""
 CHECKED_LOAD: Final = 0.8
 WAITERS: Final = 400

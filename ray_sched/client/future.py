@@ -47,6 +47,25 @@ class _Condition(_thread.RLock):  # type: ignore[misc]
             self.waiting = None
 
 
+class _RoomEvent(threading.Event):
+    """An event for which a function waits while its executor runs other calls."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if self.is_set() or (timeout is not None and timeout <= 0):
+            return self.is_set()
+        with nesting.waiting():
+            return super().wait(timeout)
+
+
+class _Waiters(list[Any]):
+    """Those of `concurrent.futures.wait` and `as_completed`. They are added while no future can end."""
+
+    def append(self, waiter: Any) -> None:
+        if not isinstance(waiter.event, _RoomEvent) and nesting.current() is not None:
+            waiter.event = _RoomEvent()
+        super().append(waiter)
+
+
 class Future(concurrent.futures.Future[R], Generic[R]):
     """The result of a call, which may not be there yet.
 
@@ -105,7 +124,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def _waiters(self) -> Any:  # type: ignore[override]
         """For `concurrent.futures.wait` and `as_completed`, which hold the lock."""
         if self._waiting == ():
-            self._waiting = []
+            self._waiting = _Waiters()
         return self._waiting
 
     def add_done_callback(self, fn: Callable[[Any], object]) -> None:
@@ -228,7 +247,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return received if isinstance(received, bytes) else payload_of(received)
 
     def __await__(self) -> Generator[Any, None, R]:
-        return asyncio.wrap_future(self).__await__()
+        result = asyncio.wrap_future(self)
+        return result.__await__() if self._has_ended() else nesting.awaited(result)
 
     def __reduce__(self) -> str:
         raise TypeError(

@@ -43,7 +43,7 @@ class _Placeholder:
     __bool__ = __iter__ = __len__ = __getitem__ = __call__ = __int__ = __float__ = _unknown
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _unknown
     __lt__ = __le__ = __gt__ = __ge__ = __eq__ = __ne__ = __hash__ = _unknown  # type: ignore[assignment]
-    __str__ = __format__ = __reduce__ = _unknown  # type: ignore[assignment]
+    __str__ = __repr__ = __format__ = __reduce__ = _unknown  # type: ignore[assignment]
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # Python asks for these
@@ -202,11 +202,11 @@ def _template(argument: Any, call: TracedCall, seen: dict[int, int]) -> Template
     return "value", argument
 
 
-class _ThreadState(threading.local):
+class _Tracing(threading.local):
     trace: Trace | None = None
 
 
-_thread = _ThreadState()
+_thread = _Tracing()
 
 
 def current() -> Trace | None:

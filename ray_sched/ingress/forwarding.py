@@ -56,7 +56,7 @@ class Forwarded:
     """For `ray-sched why`."""
 
 
-class _Kind:
+class _Method:
     """The requests that a method of the Scheduler has not answered, including those that timed out."""
 
     def __init__(self, method: str, threads: int) -> None:
@@ -89,7 +89,7 @@ class RequestForwarding:
         self._mailbox = mailbox
         self._counts = counts
         self._answer = answer
-        self._kinds = {port: _Kind(method, REQUEST_THREADS) for port, method in METHODS.items()}
+        self._kinds = {port: _Method(method, REQUEST_THREADS) for port, method in METHODS.items()}
         self._history = history
         self._on_registered = on_registered
         self._ids = RequestIds()
@@ -134,7 +134,7 @@ class RequestForwarding:
     def _answered(
         self,
         request: Forwarded,
-        kind: _Kind,
+        kind: _Method,
         size: int,
         reply: Reply | None,
         error: BaseException | None,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -53,6 +53,8 @@ class Caller:
     """What functions from `Client.register` get as their first argument."""
     request: Any = None
     """The call that it runs for now."""
+    is_async: bool = False
+    """Whether it runs in the executor's event loop, beside other calls."""
 
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
@@ -152,3 +154,24 @@ def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
     function = current()
     return _NO_ROOM_NEEDED if function is None else function.make_room()
+
+
+_awaiting: set[contextlib.ExitStack] = set()
+"""Keeps garbage collection from ending these waits: it may run in a thread that holds the executor's lock."""
+
+
+def awaited(work: Awaitable[T]) -> Generator[Any, None, T]:
+    """Await a call. A function that has an event loop of its own makes room meanwhile."""
+    function = current()
+    if function is None or function.is_async:
+        return (yield from work.__await__())
+    with contextlib.ExitStack() as room:
+        room.enter_context(function.make_room())
+        _awaiting.add(room)
+        try:
+            return (yield from work.__await__())
+        except GeneratorExit:  # the loop was dropped
+            threading.Thread(target=room.pop_all().close, daemon=True).start()
+            raise
+        finally:
+            _awaiting.remove(room)

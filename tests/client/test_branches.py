@@ -81,6 +81,7 @@ def test_a_call_that_needs_the_other_branch_fails(test: Callable[[Any], Any], sp
         lambda y: callable(same(y)),
         lambda y: isinstance(y, Iterable),
         lambda y: y == 1,
+        lambda y: f"{y!r}",
     ],
 )
 def test_other_tests_are_refused(test: Callable[[Any], Any]) -> None:

@@ -129,6 +129,41 @@ def test_an_error_in_a_with_block_cancels_the_calls_that_wait(group: Group, tmp_
     assert len(list(tmp_path.iterdir())) < 30
 
 
+@pytest.mark.parametrize("way", ["as_completed", "wait", "done", "asyncio"])
+def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str) -> None:
+    @client.function
+    def leaves(depth: int) -> int:
+        if not depth:
+            return 1
+        futures = [leaves(depth - 1), leaves(depth - 1)]
+
+        async def gather() -> None:
+            await asyncio.gather(*futures)
+
+        if way == "as_completed":
+            list(concurrent.futures.as_completed(futures))
+        elif way == "wait":
+            concurrent.futures.wait(futures)
+        elif way == "done":
+            assert all(future.done(WAIT_S) for future in futures)
+        else:
+            asyncio.run(gather())
+        return sum(future.result(0) for future in futures)
+
+    assert leaves(CONFIG.executor.count + 1).result(WAIT_S) == 2 ** (CONFIG.executor.count + 1)
+
+
+def test_a_key_of_a_named_function_holds_when_its_values_change(client: Client, tmp_path: Path) -> None:
+    def charge_with(fee: int) -> Callable[[], int]:
+        return lambda: fee
+
+    def charged(fee: int, name: str | None) -> int:
+        return client.function(charge_with(fee), name=name).options(key=f"{name} {tmp_path}")().result(WAIT_S)
+
+    assert [charged(1, "charge"), charged(2, "charge")] == [1, 1]
+    assert [charged(1, None), charged(2, None)] == [1, 2]
+
+
 def test_functions_call_themselves_and_others(client: Client) -> None:
     @client.function
     def fibonacci(n: int) -> int:

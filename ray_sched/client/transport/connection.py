@@ -61,7 +61,7 @@ class _Request(NamedTuple):
     timeout_s: float
 
 
-class _ThreadState(threading.local):
+class _CallbackState(threading.local):
     is_in_callback = False
 
 
@@ -120,7 +120,7 @@ class Connection:
         self._results_read: deque[list[bytes]] = deque()
         """Results that `on_result` has not got yet."""
         self._delivering = threading.Lock()
-        self._thread_state = _ThreadState()
+        self._thread_state = _CallbackState()
         self._pid = os.getpid()
         self._wake = Waker()
         self._readiness = Readiness(own_sockets, self._wake)

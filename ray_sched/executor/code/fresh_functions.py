@@ -64,7 +64,7 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
             buffers.append(raw)
         return raw.nbytes < LARGE_BYTES
 
-    pickler = _Pickler(body, 5, buffer_callback=keep)
+    pickler = _CopyPickler(body, 5, buffer_callback=keep)
     try:
         pickler.dump(function)
         if not pickler.can_change:
@@ -72,7 +72,7 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
         content, kept, memory = body.getvalue(), pickler.kept, _Memory(buffers)
 
         def copy() -> Any:
-            return _Unpickler(content, kept, memory.copies()).load()
+            return _CopyUnpickler(content, kept, memory.copies()).load()
 
         if len(content) > MAX_BYTES:
             call = _reusing(function, copy)
@@ -170,7 +170,7 @@ class _Parts(pickle.Pickler):
         return NotImplemented
 
 
-class _Pickler(_Parts):
+class _CopyPickler(_Parts):
     """Writes the pickle from which copies are made."""
 
     def __init__(self, *args: Any, **keywords: Any) -> None:
@@ -267,7 +267,7 @@ def _partial(function: Any, args: Any, keywords: Any) -> Any:
     return functools.partial(function, *args, **dict(keywords))
 
 
-class _Unpickler(pickle.Unpickler):
+class _CopyUnpickler(pickle.Unpickler):
     def __init__(self, content: bytes, kept: Sequence[object], buffers: Sequence[memoryview]) -> None:
         super().__init__(io.BytesIO(content), buffers=buffers)
         self._kept = kept

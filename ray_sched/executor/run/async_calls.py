@@ -162,7 +162,7 @@ class AsyncCalls:
         context = contextvars.copy_context()
         context.run(_state.set, (None, {}) if self._programs is None else self._programs.state)
         if (function := nesting.current()) is not None:
-            context.run(nesting.caller.set, replace(function, make_room=self._refuse_blocking))
+            context.run(nesting.caller.set, replace(function, make_room=self._refuse_blocking, is_async=True))
         return context
 
     def _refuse_blocking(self) -> AbstractContextManager[None]:

@@ -28,7 +28,7 @@ PAUSE_S: Final = 0.02
 UNREAD: Final = "was cancelled, because nobody reads its items"
 
 
-class _Stream:
+class _ItemStream:
     def __init__(self, request: RunRequest) -> None:
         self.request = request
         self.read = 0
@@ -71,8 +71,8 @@ class Generators:
                         await asyncio.sleep(PAUSE_S)
 
     @contextlib.contextmanager
-    def _stream(self, request: RunRequest) -> Iterator[_Stream]:
-        stream = _Stream(request)
+    def _stream(self, request: RunRequest) -> Iterator[_ItemStream]:
+        stream = _ItemStream(request)
         request.items, request.on_credit = 0, stream.on_credit
         try:
             self._may_go_on(stream)
@@ -80,7 +80,7 @@ class Generators:
         finally:
             request.on_credit = None
 
-    def _add(self, stream: _Stream, item: Any) -> None:
+    def _add(self, stream: _ItemStream, item: Any) -> None:
         request = stream.request
         if request.header.as_json:
             value = to_json_value(item)
@@ -96,7 +96,7 @@ class Generators:
         stream.sizes.append(len(progress.item))
         stream.reported_at = time.monotonic()
 
-    def _may_go_on(self, stream: _Stream) -> bool:
+    def _may_go_on(self, stream: _ItemStream) -> bool:
         """Return whether there is room for another item. Raises StoppedError."""
         request, sizes = stream.request, stream.sizes
         if request.is_unread or time.monotonic() - stream.reported_at > SILENT_S:
