@@ -129,12 +129,16 @@ def test_an_error_in_a_with_block_cancels_the_calls_that_wait(group: Group, tmp_
     assert len(list(tmp_path.iterdir())) < 30
 
 
-@pytest.mark.parametrize("way", ["as_completed", "wait", "done", "asyncio"])
+@pytest.mark.parametrize("way", ["as_completed", "wait", "done", "with", "asyncio"])
 def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str) -> None:
     @client.function
     def leaves(depth: int) -> int:
         if not depth:
             return 1
+        if way == "with":
+            with ray_sched.connect() as own:
+                futures = [own.submit(lambda: leaves(depth - 1).result()) for _ in range(2)]
+            return sum(future.result(0) for future in futures)
         futures = [leaves(depth - 1), leaves(depth - 1)]
 
         async def gather() -> None:
