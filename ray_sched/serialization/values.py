@@ -157,7 +157,8 @@ def to_json_value(obj: Any) -> cb.Value:
 
 def _plain_of(obj: Any) -> Any:
     if hasattr(obj, "tolist"):  # an array or one of its items
-        return obj.tolist()
+        is_time = getattr(getattr(obj, "dtype", None), "kind", "") in ("M", "m")  # or it loses its unit
+        return (obj.astype(str) if is_time else obj).tolist()
     if dataclasses.is_dataclass(obj) and not isinstance(obj, type):
         return dataclasses.asdict(obj)
     if isinstance(obj, (set, frozenset)):

@@ -281,3 +281,9 @@ def test_a_read_only_array_arrives_writable_whatever_its_size(sizes: list[int]) 
     for array, sent in zip(first, arrays, strict=True):
         array.fill(1)
         assert array.flags.f_contiguous and array.all() and not sent.any()
+
+
+def test_times_keep_their_unit_in_json() -> None:
+    times = np.array(["2020-01-02"], dtype="datetime64[ns]")
+    assert to_json_value(times).body == b'["2020-01-02T00:00:00.000000000"]'
+    assert to_json_value(np.timedelta64(5, "ns")).body == b'"5 nanoseconds"'
