@@ -9,6 +9,9 @@ import stat
 from pathlib import Path
 from typing import Final
 
+with contextlib.suppress(ImportError):  # as in `shared_files`
+    import fcntl
+
 HAS_SHARED_MEMORY: Final = hasattr(os, "eventfd")
 """Linux has both; macOS and Windows have neither."""
 
@@ -44,21 +47,34 @@ def address_path(kind: str, address: str) -> str:
 
 
 class NearMark:
-    """An empty file that says: the process at this ZeroMQ address reads this machine's shared memory."""
+    """An empty file that says: the process at this ZeroMQ address reads this machine's shared memory.
+
+    It counts only while its process has it locked: the file may outlive that, and another gets the address.
+    """
 
     def __init__(self, address: str) -> None:
         self._path = _mark_path(address)
+        self._file: int | None = None
         with contextlib.suppress(OSError):  # without the mark, large values travel as between machines
-            os.close(os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600))
+            self._file = os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600)
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def remove(self) -> None:
-        with contextlib.suppress(OSError):
-            os.unlink(self._path)
+        file, self._file = self._file, None
+        if file is not None:
+            with contextlib.suppress(OSError):
+                os.unlink(self._path)
+            os.close(file)
 
 
 def is_near(address: str) -> bool:
     """Return whether the process at a ZeroMQ address has a `NearMark`."""
-    return os.path.exists(_mark_path(address))
+    try:
+        with open(_mark_path(address), "rb", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _mark_path(address: str) -> str:

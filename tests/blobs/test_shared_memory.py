@@ -69,6 +69,14 @@ def use_full_memory() -> None:
         mark.remove()
 
 
+def test_the_mark_of_a_process_that_has_ended_does_not_count() -> None:
+    address = f"tcp://{IP}:5001"
+    code = f"from ray_sched.blobs.shared_memory import *; NearMark({address!r}); assert is_near({address!r})"
+    subprocess.run([sys.executable, "-c", code], check=True)
+    assert not is_near(address)
+    NearMark(address).remove()
+
+
 @pytest.fixture
 def containers() -> Iterator[list[subprocess.Popen[str]]]:
     """Two containers that share this machine's memory, and have the same process ids and addresses."""
