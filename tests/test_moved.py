@@ -6,12 +6,13 @@ import subprocess
 import sys
 
 SENDS = """
-import pickletools, ray_sched
+import pickle, pickletools, ray_sched
 from ray_sched import pickling
-from ray_sched.runtime import remote_errors
+from ray_sched.runtime import error_pickles, remote_errors
 
-error = remote_errors._raised(remote_errors.pickled(KeyError("tea")))
+error = error_pickles.unpickled(error_pickles.pickled(KeyError("tea")))
 sent = pickling.dumps((error, remote_errors.RemoteTraceback("text"), ray_sched.library), 4)
+assert pickle.loads(sent)[0].args == ("tea",)
 print(*sorted({text for _, text, _ in pickletools.genops(sent) if str(text).startswith("ray_sched")}))
 """
 

@@ -81,12 +81,15 @@ def send_typed(bait: Bait, pusher: Pusher) -> None:
             for body in bodies:
                 client.send_multipart([body, message_type])
                 client.recv_multipart()
+        runs: list[int] = []
         for number, value in enumerate(payloads(bait), 1):
-            while not (run := pb.Run.FromString(executor.recv_multipart()[0])).ids:
-                pass
-            report = pb.Report(number=number, outcomes=[pb.Outcome(run=run.first, value=value, stored=value)])
-            report.progress.add(run=run.first).progress.item = value
-            news = internal.ThreadStatus(last_run=run.first + len(run.ids) - 1, reports=[report])
+            while len(runs) < number:  # a message may have several
+                run = pb.Run.FromString(executor.recv_multipart()[0])
+                runs += range(run.first, run.first + len(run.ids))
+            report = pb.Report(number=number)
+            report.outcomes.add(run=runs[number - 1], value=value, stored=value)
+            report.progress.add(run=runs[number - 1]).progress.item = value
+            news = internal.ThreadStatus(last_run=runs[-1], reports=[report])
             pusher.push(ports.tcp(HOST, ports.STATUS), status.SerializeToString() + news.SerializeToString())
 
 
