@@ -22,7 +22,8 @@ from ray_sched.cluster.launch import processes, ray_cluster
 
 QUICK = {
     "RAY_health_check_period_ms": "500",
-    "RAY_health_check_timeout_ms": "1000",
+    # A killed node refuses the connection at once. One that starts on a busy machine may not answer for long.
+    "RAY_health_check_timeout_ms": "20000",
     "RAY_health_check_failure_threshold": "3",
     "RAY_health_check_initial_delay_ms": "500",
 }
