@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 import zmq
 
+from ray_sched.core.calls.results import RESTORED_S
 from ray_sched.core.catalog.updates import Update
 from ray_sched.kvs.store import Store
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -89,6 +90,8 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
                 client.recv()
             ingress.reply(ports.FUNCTION_CALL, cb.FunctionCall(name=f"unknown {number}").SerializeToString())
             update(number, exists=False)
+            # The calls that were given up with that executor stay for this time.
+            ingress.in_loop(lambda now: ingress.loop.calls.owner.results.expire(now + RESTORED_S))
 
         # No Policy takes the events. The errors of the calls are in the store of this test.
         check_growth(play, "Status", "StatusReceived", "ExecutorBusy", "LWW", "Single", "_Times")
