@@ -248,7 +248,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def __await__(self) -> Generator[Any, None, R]:
         result = asyncio.wrap_future(self)
-        return result.__await__() if self._has_ended() else nesting.awaited(result)
+        return (result if self._has_ended() else nesting.Awaited(result)).__await__()
 
     def __reduce__(self) -> str:
         raise TypeError(

@@ -80,7 +80,7 @@ class Items:
         self._wake = wake
         try:
             while not self._is_ready():
-                await changed
+                await nesting.Awaited(changed)
                 changed = loop.create_future()
         finally:
             self._wake = lambda: None

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
@@ -160,18 +160,23 @@ _awaiting: set[contextlib.ExitStack] = set()
 """Keeps garbage collection from ending these waits: it may run in a thread that holds the executor's lock."""
 
 
-def awaited(work: Awaitable[T]) -> Generator[Any, None, T]:
-    """Await a call. A function that has an event loop of its own makes room meanwhile."""
-    function = current()
-    if function is None or function.is_async:
-        return (yield from work.__await__())
-    with contextlib.ExitStack() as room:
-        room.enter_context(function.make_room())
-        _awaiting.add(room)
-        try:
-            return (yield from work.__await__())
-        except GeneratorExit:  # the loop was dropped
-            threading.Thread(target=room.pop_all().close, daemon=True).start()
-            raise
-        finally:
-            _awaiting.remove(room)
+class Awaited(Generic[T]):
+    """Awaits something that a call delivers. A function with its own event loop makes room meanwhile."""
+
+    def __init__(self, work: Awaitable[T]) -> None:
+        self._work = work
+
+    def __await__(self) -> Generator[Any, None, T]:
+        function = current()
+        if function is None or function.is_async:
+            return (yield from self._work.__await__())
+        with contextlib.ExitStack() as room:
+            room.enter_context(function.make_room())
+            _awaiting.add(room)
+            try:
+                return (yield from self._work.__await__())
+            except GeneratorExit:  # the loop was dropped
+                threading.Thread(target=room.pop_all().close, daemon=True).start()
+                raise
+            finally:
+                _awaiting.remove(room)

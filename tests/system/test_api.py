@@ -157,6 +157,19 @@ def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str)
     assert leaves(CONFIG.executor.count + 1).result(WAIT_S) == 2 ** (CONFIG.executor.count + 1)
 
 
+def test_a_function_makes_room_while_its_own_event_loop_reads_a_stream(client: Client) -> None:
+    @client.function
+    def levels(depth: int) -> Any:
+        async def read() -> list[int]:
+            return [item async for item in levels.stream(depth - 1)]
+
+        yield from asyncio.run(read()) if depth else ()
+        yield depth
+
+    depth = CONFIG.executor.count + 1
+    assert levels(depth).result(WAIT_S) == [*range(depth + 1)]
+
+
 def test_a_key_of_a_named_function_holds_when_its_values_change(client: Client, tmp_path: Path) -> None:
     def charge_with(fee: int) -> Callable[[], int]:
         return lambda: fee
