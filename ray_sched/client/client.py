@@ -16,12 +16,12 @@ from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain
 from ray_sched.client.future import Future
+from ray_sched.client.jobs import Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import Continuation, check_consistency, check_replicas
 from ray_sched.client.session import not_registered
-from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
@@ -94,7 +94,7 @@ class _FunctionOptions(TypedDict, total=False):
     consistency: str
 
 
-class Client(StoredValues, concurrent.futures.Executor):
+class Client(Jobs, concurrent.futures.Executor):
     """Runs functions and DAGs on a cluster. `ray_sched.connect` returns it.
 
     It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`

@@ -87,6 +87,9 @@ class SchedulerConfig:
         "reason; anything larger closes the client's connection.",
         minimum=1024,
     )
+    failed_job_ttl_s: int = setting(
+        7 * 86_400, "Failed jobs are kept for this time, and can be run again.", minimum=1
+    )
     max_functions: int = setting(100_000, "Functions that may be registered.", minimum=1)
     max_dags: int = setting(10_000, "DAGs that may exist.", minimum=1)
     num_replicas: int = setting(1, "Executors on which each function of a DAG is pinned.", minimum=1)
@@ -185,6 +188,14 @@ class ExecutorConfig:
         "share; 0: no cache.",
         minimum=0,
     )
+    result_memory_bytes: int = setting(
+        0,
+        "[Large results](pipelines.md#memory) go to the disk while so much shared memory is in use on their "
+        "machine; 0: a quarter of its memory.",
+        minimum=0,
+        kind="size",
+    )
+    result_dir: str = setting("", "Folder for large results on the disk. Empty: `runtime_dir`.")
     runtime_dir: str = setting(
         "",
         "Folder for files that outlive a killed process, such as the calls that wait. Empty: "
