@@ -1,4 +1,4 @@
-"""The types of our own messages (`calls.proto`).
+"""The types of our own messages (`calls.proto`, `jobs.proto`).
 
 A message of the original protocol has one part, and its port says what it is. One of ours has its type as a
 second part. Only `ANSWERS` is the first part, in the place of a call's id (see `answer_forms.py`).
@@ -10,6 +10,12 @@ from typing import Final
 SUBMIT: Final = b"ray_sched:submit"
 CONFIRMATION: Final = b"ray_sched:confirmation"
 LOOKUP: Final = b"ray_sched:lookup"
+LIST_JOBS: Final = b"ray_sched:list-jobs"
+RETRY: Final = b"ray_sched:retry"
+SCHEDULE: Final = b"ray_sched:schedule"
+UNSCHEDULE: Final = b"ray_sched:unschedule"
+LIST_SCHEDULES: Final = b"ray_sched:list-schedules"
+USES: Final = b"ray_sched:uses"
 
 # The same, and messages to an executor's port for calls.
 CANCELLATION: Final = b"ray_sched:cancellation"
@@ -20,3 +26,5 @@ ANSWERS: Final = b"ray_sched:answers"
 
 OWNS_CALLS: Final = "owns-calls"
 """Follows the versions in the reply to a connect request if the group takes these messages."""
+DURABLE: Final = "durable"
+"""Is in the same reply if jobs and schedules outlive the group: `kvs.path` is set."""
