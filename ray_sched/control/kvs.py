@@ -9,6 +9,7 @@ from typing import Any
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
+from ray_sched.kvs.shared_file import SUFFIXES
 from ray_sched.kvs.store import Store
 from ray_sched.wire.curve import Keys
 
@@ -57,5 +58,5 @@ class KvsActor:
 
 
 def _remove(path: Path) -> None:
-    for suffix in ("", "-wal", "-shm"):
+    for suffix in ("", *SUFFIXES):
         path.with_name(path.name + suffix).unlink(missing_ok=True)

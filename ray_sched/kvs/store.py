@@ -38,6 +38,9 @@ MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
 SWEPT_PARTS: Final = 16
 """How many parts of large values `sweep` deletes at once."""
+MIN_RECHECK_S: Final = 10.0
+MAX_RECHECK_S: Final = 3600.0
+"""An expired key that a job needs is checked again after as long as it is overdue, within these limits."""
 
 
 class StoreFullError(KvsError):
@@ -93,8 +96,8 @@ class Store:
         self._values: dict[str, StoredValue] = {}
         self._expiries: dict[str, float] = {}
         """When keys expire, in Unix seconds."""
-        self._next_expiries: list[tuple[float, str]] = []
-        """A heap of the same. Outdated entries are skipped."""
+        self._next_expiries: list[tuple[float, str, float]] = []
+        """A heap of (next check, key, expiry). Outdated entries are skipped."""
         self._results = _Share(max_bytes * MAX_RESULTS)
         self._functions = _Share(max_bytes * MAX_FUNCTIONS)
         self._numbers = itertools.count(1)
@@ -126,7 +129,7 @@ class Store:
         self._unused.extend(file.unused)
         self._numbers = itertools.count(max([highest, *(number for number, _ in file.unused)]) + 1)
         self._expiries = file.expiries()
-        self._next_expiries = sorted((at, key) for key, at in self._expiries.items())
+        self._next_expiries = sorted((at, key, at) for key, at in self._expiries.items())
         self.bytes = sum(_key_bytes(key) + value.bytes for key, value in self._values.items())
         for key in sorted(self._values, key=lambda key: self._expiries.get(key, 0.0)):
             if share := self._share_of(key):
@@ -180,7 +183,7 @@ class Store:
                 self._discard_unless(None, lattice)
                 raise self._full()
             if is_replaced:
-                self.remove(key)
+                self._delete(key)
             self.on_failure(change.undo)
             self._add_bytes(added)
             if new_bytes:
@@ -193,22 +196,38 @@ class Store:
             self._limit(key)
 
     def remove(self, key: str) -> None:
-        """Remove the key if it exists. This is committed as a `put` is."""
+        """Remove the key if it exists. This is committed as a `put` is.
+
+        A key that a job needs stays, and expires when no job needs it any more.
+        """
         if self._batch is None:
             with self.batch():
                 self.remove(key)
         elif key.startswith(SHARED_VALUES) and key.endswith("/") and key not in self._values:
             for below in [each for each in self._expiries if each.startswith(key)]:
                 self.remove(below)
-        elif (value := self._values.get(key)) is not None:
-            self._add_bytes(-_key_bytes(key) - value.bytes)
-            self._set(self._values, key, None)
-            self._batch.removed.add(key)
-            self._batch.rows.pop(key, None)
-            self._discard_unless(None, value.lattice if isinstance(value, Single) else None)
-            self._set_expiry(key, None)
-            self._limit(key)
-            self.on_change(key)
+        elif key in self._values and not self._is_used(key):
+            self._delete(key)
+        elif key in self._values:
+            now = self._clock()
+            self._set_expiry(key, min(now, self._expiries.get(key, now)))
+            if share := self._share_of(key):  # it cannot make room for others
+                self.on_failure(partial(share.set, key, share.set(key, 0)))
+
+    def _is_used(self, key: str) -> bool:
+        return self._file is not None and self._file.is_used(key)
+
+    def _delete(self, key: str) -> None:
+        assert self._batch is not None
+        value = self._values[key]
+        self._add_bytes(-_key_bytes(key) - value.bytes)
+        self._set(self._values, key, None)
+        self._batch.removed.add(key)
+        self._batch.rows.pop(key, None)
+        self._discard_unless(None, value.lattice if isinstance(value, Single) else None)
+        self._set_expiry(key, None)
+        self._limit(key)
+        self.on_change(key)
 
     def expire(self) -> None:
         """Remove expired keys, and the oldest results and large functions if they take too much room."""
@@ -223,8 +242,12 @@ class Store:
             while self._next_expiries and self._next_expiries[0][0] <= now:
                 entry = heapq.heappop(self._next_expiries)
                 self.on_failure(partial(heapq.heappush, self._next_expiries, entry))
-                if self._expiries.get(entry[1]) == entry[0]:
-                    self.remove(entry[1])
+                _, key, expiry = entry
+                if self._expiries.get(key) == expiry:
+                    self.remove(key)
+                    if key in self._values:
+                        pause_s = min(max(now - expiry, MIN_RECHECK_S), MAX_RECHECK_S)
+                        heapq.heappush(self._next_expiries, (now + pause_s, key, expiry))
 
     # --- large values ---
 
@@ -332,7 +355,7 @@ class Store:
             self._set(self._expiries, key, expiry)
             self._batch.expiries[key] = expiry
             if expiry is not None:
-                heapq.heappush(self._next_expiries, (expiry, key))
+                heapq.heappush(self._next_expiries, (expiry, key, expiry))
 
     def _add_bytes(self, added: int) -> None:
         def undo() -> None:

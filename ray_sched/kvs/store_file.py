@@ -3,6 +3,9 @@
 Each row of `parts` merges into its key's value, so a write adds or replaces few rows. Large values have their
 bytes in `large`, in parts that are written as they arrive.
 
+The Ingress keeps jobs in tables of its own in the same file, through `open_shared`. Of those, the store reads
+only single rows of `uses`.
+
 A new format gets the next number and a step in `FORMATS`, which turns a file of the format before into one of
 the new format. `tests/kvs` has a file of each format.
 """
@@ -12,13 +15,13 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import quote
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
+from ray_sched.kvs.shared_file import CREATE_STAMPS, SharedConnection, read_only
 from ray_sched.kvs.value_parts import LargeLWW
 
 APPLICATION_ID: Final = 0x52534B56
@@ -41,7 +44,9 @@ FORMATS: Final = (
         "CREATE TABLE large (id INTEGER PRIMARY KEY, payload BLOB NOT NULL)",
         "CREATE TABLE IF NOT EXISTS expiries (key TEXT PRIMARY KEY, unix_s REAL NOT NULL)",
     ),
+    CREATE_STAMPS,
 )
+TABLES: Final = ("parts", "large", "expiries", "stamps")
 MAX_PARTS: Final = 1 << 20
 PAGE_BYTES: Final = 4096
 CHECKPOINT_PAGES: Final = 500
@@ -78,105 +83,128 @@ class Batch:
         return not self.large and not any(any(rows.values()) for rows in self.rows.values())
 
 
+def open_shared(path: str, *, scratch: bool = False, timeout_s: float = 30.0) -> SharedConnection:
+    """Open the store's file for tables of the caller's own, before or after the store does. Raises KvsError.
+
+    Write only within `with connection.transaction():`, never with BEGIN and COMMIT: it takes turns with the
+    store, and marks the log as this file's. Its commit is on the disk when it returns, and so is each write
+    that the store has acknowledged before. With `scratch`, nothing waits for the disk.
+    """
+    path = os.path.realpath(os.path.expanduser(path))
+    connection = _connect(path, timeout_s, "OFF" if scratch else "FULL")
+    try:
+        with _as_kvs_error(path):
+            if _format(path, connection) < len(FORMATS):
+                with connection.transaction():
+                    _upgrade(path, connection)
+                connection.checkpoint()
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
+    if os.path.isdir(path):
+        raise KvsError(f"the store cannot open {path}: it is a folder; name a file (kvs.path)")
+    with _as_kvs_error(path), ExitStack() as on_failure:
+        connection = on_failure.enter_context(closing(SharedConnection(path, timeout_s)))
+        with read_only(path, timeout_s) as reader:
+            _format(path, reader)  # once a connection that can write has read, its close changes the file
+        with connection.turn():
+            connection.execute("PRAGMA journal_mode=WAL")
+        connection.execute(f"PRAGMA synchronous={synchronous}")
+        if synchronous == "OFF":  # some systems overwrite what is deleted, which takes as long as to write it
+            connection.execute("PRAGMA secure_delete=FAST")
+        connection.execute(f"PRAGMA wal_autocheckpoint={CHECKPOINT_PAGES}")
+        on_failure.pop_all()
+    return connection
+
+
+@contextmanager
+def _as_kvs_error(path: str) -> Iterator[None]:
+    """Raise the errors of SQLite and of the system as KvsError."""
+    try:
+        yield
+    except OSError as error:
+        raise KvsError(
+            f"the store cannot open {path}: {error.strerror}; name another file (kvs.path)"
+        ) from error
+    except sqlite3.OperationalError as error:
+        reason = "another process holds it" if "locked" in str(error) else error
+        raise KvsError(f"the store cannot use {path}: {reason}; name another file (kvs.path)") from error
+    except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError) as error:
+        raise _unusable(path, str(error)) from error
+
+
+def _unusable(path: str, reason: str) -> KvsError:
+    return KvsError(
+        f"{path} is not a store of ray-sched, or is broken ({reason}); "
+        "move it away to start empty, bring back a copy of it, or name another file (kvs.path)"
+    )
+
+
+def _format(path: str, connection: sqlite3.Connection) -> int:
+    """Return the format; 0 if the file is empty. Raises KvsError if the file is not ours to use."""
+    application_id, version, tables = connection.execute(
+        "SELECT *, (SELECT count(*) FROM sqlite_master) FROM pragma_application_id, pragma_user_version"
+    ).fetchone()
+    if application_id != APPLICATION_ID and (application_id or tables):
+        raise _unusable(path, "it is another program's SQLite database")
+    if version > len(FORMATS):
+        raise KvsError(f"{path} was written by a newer version of ray-sched (format {version}); use that one")
+    return version if tables else 0
+
+
+def _upgrade(path: str, connection: sqlite3.Connection) -> None:
+    """Bring the file to the newest format, in a transaction."""
+    steps = FORMATS[_format(path, connection) :]
+    if steps:
+        _quick_check(connection, "1")
+    for step in steps:
+        for statement in step:
+            connection.execute(statement)
+    connection.execute(f"PRAGMA application_id={APPLICATION_ID}")
+    connection.execute(f"PRAGMA user_version={len(FORMATS)}")
+
+
+def _quick_check(connection: sqlite3.Connection, what: str) -> None:
+    """Check a table, or the whole file up to a number of errors."""
+    (found,), *_ = connection.execute(f"PRAGMA quick_check({what})").fetchall()
+    if found != "ok":
+        raise sqlite3.DatabaseError(" ".join(found.split())[:200])
+
+
 class StoreFile:
-    """An open file, which no other process can open. Methods raise KvsError.
+    """An open file, which no other store can open. Methods raise KvsError.
 
     After opening it, read its `rows`, and then `accept` it. Until then, nothing in it has changed.
     """
 
     def __init__(self, path: str, lock_timeout_s: float, *, scratch: bool) -> None:
-        if os.path.isdir(path):
-            raise KvsError(f"the store cannot open {path}: it is a folder; name a file (kvs.path)")
-        self.path = path
+        self.path = os.path.realpath(path)
         self._room_bytes = 0
         """How much may be written before the room on the disk is checked again."""
         self.unused: list[tuple[int, int]] = []
         """After reading the rows: large values that no key has, each with the number of its parts."""
+        self._upgrading = ExitStack()
+        self._connection = _connect(self.path, lock_timeout_s, "OFF" if scratch else "NORMAL")
         try:
-            # Only the owner may read values and functions. SQLite gives the files beside it the same
-            # permissions. Do not open an existing file here: closing it would release the locks that this
-            # process has on it.
-            with suppress(FileExistsError):
-                os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600))
-            with self._as_kvs_error(), closing(self._connect("?mode=ro", lock_timeout_s)) as reader:
-                self._check(reader)  # to close a connection that can write may change the file
-            self._connection = self._connect("", lock_timeout_s)
-        except (OSError, sqlite3.Error) as error:
-            raise KvsError(f"the store cannot open {path}: {error}; name another file (kvs.path)") from error
-        try:
-            with self._as_kvs_error():
-                self._prepare(scratch)
+            with _as_kvs_error(self.path):
+                self._connection.claim()
+                if _format(self.path, self._connection) < len(FORMATS):
+                    self._upgrading.enter_context(self._connection.transaction())
+                    _upgrade(self.path, self._connection)
+                else:
+                    for table in TABLES:  # the tables of jobs may be far larger
+                        _quick_check(self._connection, table)
         except BaseException:
-            self._connection.close()
+            self._disconnect()
             raise
-
-    def _connect(self, options: str, lock_timeout_s: float) -> sqlite3.Connection:
-        return sqlite3.connect(
-            f"file:{quote(self.path)}{options}",
-            timeout=lock_timeout_s,
-            isolation_level=None,
-            check_same_thread=False,
-            uri=True,
-        )
-
-    @contextmanager
-    def _as_kvs_error(self) -> Iterator[None]:
-        """Raise SQLite's errors as KvsError."""
-        try:
-            yield
-        except sqlite3.OperationalError as error:
-            reason = "another process holds it" if "locked" in str(error) else error
-            raise KvsError(
-                f"the store cannot use {self.path}: {reason}; name another file (kvs.path)"
-            ) from error
-        except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError) as error:
-            raise KvsError(self._unusable(str(error))) from error
-
-    def _unusable(self, reason: str) -> str:
-        return (
-            f"{self.path} is not a store of ray-sched, or is broken ({reason}); "
-            "move it away to start empty, bring back a copy of it, or name another file (kvs.path)"
-        )
-
-    def _check(self, connection: sqlite3.Connection) -> int:
-        """Return the format; 0 if the file is empty. Raises KvsError if the file is not ours to use."""
-        (application_id,) = connection.execute("PRAGMA application_id").fetchone()
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
-        (tables,) = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        if application_id != APPLICATION_ID and (application_id or tables):
-            raise KvsError(self._unusable("it is another program's SQLite database"))
-        if version > len(FORMATS):
-            raise KvsError(
-                f"{self.path} was written by a newer version of ray-sched (format {version}); use that one"
-            )
-        return version if tables else 0
-
-    def _prepare(self, scratch: bool) -> None:
-        """Lock the file, and begin a transaction that brings it to the newest format."""
-        execute = self._connection.execute
-        # The connection holds the lock as long as it lives: each process has a copy of the contents in
-        # memory, and two processes would not see each other's writes.
-        execute("PRAGMA locking_mode=EXCLUSIVE")
-        version = self._check(self._connection)
-        execute("PRAGMA journal_mode=WAL")
-        execute(f"PRAGMA synchronous={'OFF' if scratch else 'NORMAL'}")
-        if scratch:  # some systems overwrite what is deleted, which takes as long as to write it
-            execute("PRAGMA secure_delete=FAST")
-        execute(f"PRAGMA wal_autocheckpoint={CHECKPOINT_PAGES}")
-        execute("BEGIN IMMEDIATE")
-        (found,) = execute("PRAGMA quick_check(1)").fetchone()
-        if found != "ok":
-            raise sqlite3.DatabaseError(" ".join(found.split()))
-        for step in FORMATS[version:]:
-            for statement in step:
-                execute(statement)
-        if version < len(FORMATS):
-            execute(f"PRAGMA application_id={APPLICATION_ID}")
-            execute(f"PRAGMA user_version={len(FORMATS)}")
 
     def rows(self) -> Iterator[tuple[str, int, Lattice]]:
         """Yield the key, the number and the lattice of each row."""
-        with self._as_kvs_error():
+        with _as_kvs_error(self.path):
             large: dict[int, list[bytes]] = {}
             for id, payload in self._connection.execute("SELECT id, payload FROM large ORDER BY id"):
                 large.setdefault(id // MAX_PARTS, []).append(payload)
@@ -190,14 +218,27 @@ class StoreFile:
             self.unused = [(number, len(parts)) for number, parts in large.items()]
 
     def expiries(self) -> dict[str, float]:
-        with self._as_kvs_error():
+        with _as_kvs_error(self.path):
             return dict(self._connection.execute("SELECT key, unix_s FROM expiries"))
 
     def accept(self) -> None:
         """Commit the newest format."""
-        with self._as_kvs_error():
-            self._connection.execute("COMMIT")
+        with _as_kvs_error(self.path):
+            if self._connection.in_transaction:
+                self._upgrading.close()
+                self._connection.checkpoint()  # the file itself needs a stamp
         self._keep_reserve()
+
+    def is_used(self, key: str) -> bool:
+        """Return whether a job needs the key."""
+        try:
+            return bool(
+                self._connection.execute("SELECT 1 FROM uses WHERE key = ? LIMIT 1", (key,)).fetchall()
+            )
+        except sqlite3.Error as error:
+            if "no such table" in str(error):
+                return False
+            raise KvsError(f"the store could not read {self.path}: {error}") from error
 
     def commit(self, batch: Batch) -> None:
         """Write a batch as a whole or not at all. Raises DiskFullError if there is no room."""
@@ -208,9 +249,9 @@ class StoreFile:
                 if not batch.only_removes:
                     raise
                 self._free_reserve()
-                self._connection.execute("PRAGMA wal_checkpoint")  # makes room in the log
+                self._connection.checkpoint()  # makes room in the log
                 self._write(batch)
-                self._connection.execute("PRAGMA wal_checkpoint")
+                self._connection.checkpoint()
                 self._keep_reserve()
         except (sqlite3.Error, OverflowError, ValueError) as error:
             raise KvsError(f"the store could not write {self.path}: {error}") from error
@@ -241,17 +282,13 @@ class StoreFile:
                 [(key, unix_s) for key, unix_s in batch.expiries.items() if unix_s is not None],
             ),
         )
-        execute = self._connection.execute
         try:
-            execute("BEGIN")
-            for statement, values in statements:
-                if values:
-                    self._connection.executemany(statement, values)
-            execute("COMMIT")
-        except BaseException as error:
-            if self._connection.in_transaction:
-                execute("ROLLBACK")
-            if isinstance(error, sqlite3.Error) and "disk is full" in str(error):
+            with self._connection.transaction():
+                for statement, values in statements:
+                    if values:
+                        self._connection.executemany(statement, values)
+        except sqlite3.Error as error:
+            if "disk is full" in str(error):
                 raise DiskFullError(f"the disk of {self.path} is full") from error
             raise
 
@@ -283,6 +320,10 @@ class StoreFile:
 
     def close(self) -> None:
         self._free_reserve()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        self._upgrading.__exit__(KvsError, KvsError("the file was not accepted"), None)  # rolls back
         self._connection.close()
 
 
