@@ -22,6 +22,7 @@ sys.meta_path.insert(0, _FormerNames())
 if TYPE_CHECKING:
     from ray_sched.client.client import Client as Client
     from ray_sched.client.connecting import connect as connect
+    from ray_sched.client.declared import function as function
     from ray_sched.client.functions import RemoteFunction as RemoteFunction
     from ray_sched.client.future import Future as Future
     from ray_sched.client.request_builders import Continuation as Continuation
@@ -44,6 +45,7 @@ else:  # type checkers would accept any name
         "Future": "client.future",
         "RemoteFunction": "client.functions",
         "connect": "client.connecting",
+        "function": "client.declared",
         "get_scheduler": "cluster.lookup",
         "library": "runtime.nesting",
         "start": "cluster.launch.own_group",

@@ -93,7 +93,7 @@ def bind(name: str, signature: inspect.Signature, args: Any, keywords: Any) -> i
 class RemoteFunction(HasFunction, Generic[P, R]):
     """A function that runs on executors. Calling it returns a `Future` at once.
 
-    `Client.function` and `Client.register` return remote functions.
+    `ray_sched.function`, `Client.function` and `Client.register` return remote functions.
 
     Example:
         ```python
@@ -110,25 +110,24 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         *,
         options: Options = DEFAULTS,
         function: Any = None,
+        register: Callable[[], object] | None = None,
     ) -> None:
-        """`function` is the Python function, if it is known."""
+        """`function` is the Python function, if it is known. `register` registers it under a `name`."""
         self._client = client
         self._name = name
         self._body = b""
         self._consistency = consistency
         self._options = options
-        self._register = name.register if isinstance(name, Registration) else None
+        self._register = name.register if isinstance(name, Registration) else register
+        self.is_plain = self._register is not None
+        """Whether the function is called without a library as its first argument."""
         self.function = name.function if isinstance(name, Registration) else function
 
     @property
     def name(self) -> str:
         """The name under which the function is registered. Reading it registers the function if necessary."""
-        return self._name if isinstance(self._name, str) else self._name.register()
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the function is called without a library as its first argument."""
-        return isinstance(self._name, Registration)
+        name = self.of_client()._name
+        return name if isinstance(name, str) else name.register()
 
     @property
     def has_options(self) -> bool:
@@ -155,6 +154,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         - `key`: Calls with the same key and arguments run once, and share the result for an hour.
         - `detached`: The calls go on if this program dies, and their results are kept. Default: False.
         - `executor`: The [kind of executor](kinds.md) that runs the calls. Default: that of the function.
+        - `delay_s`, `at`: The call is a [job](jobs.md) that starts after these seconds, or at this time.
+        - `limit`: The name of a limit for calls at once, or for their rate.
+        - `lock`: Calls with the same lock run one at a time, in order.
 
         Raises:
             BadMessageError: A value is not allowed.
@@ -165,10 +167,16 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             assert careful(2).result() == 4
             ```
         """
-        options = self._options.changed(changes)
-        return RemoteFunction(
-            self._client, self._name, self._consistency, options=options, function=self.function
-        )
+        return self.with_options(self._options.changed(changes))
+
+    def with_options(self, options: Options) -> RemoteFunction[P, R]:
+        other: RemoteFunction[P, R] = object.__new__(RemoteFunction)
+        vars(other).update(vars(self), _options=options)
+        return other
+
+    def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
+        """Return the function with a client. Only one from `ray_sched.function` has none of its own."""
+        return self
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the function on an executor."""
@@ -179,7 +187,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                     self._options = replace(self._options, executor=kind)
             step: Any = trace.add(self, args, keywords)
             return step  # type: ignore[no-any-return]
-        return self._call(args, keywords)
+        return self.of_client()._call(args, keywords)
 
     def stream(self: RemoteFunction[P, list[T]], /, *args: P.args, **keywords: P.kwargs) -> Stream[T]:
         """Call a generator on an executor, and return its items as they come.
@@ -190,8 +198,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 print(word)
             ```
         """
-        items = self._client.calls.new_items()
-        self._call(args, keywords, items=items)
+        remote = self.of_client()
+        items = remote._client.calls.new_items()
+        remote._call(args, keywords, items=items)
         return Stream(items)
 
     def call(
@@ -209,7 +218,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             consistency: "normal", "single" or "multi": see `Client.register`. Default: that of the function.
             timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
         """
-        return self._call(args, {}, response_key or "", consistency, timeout_s)
+        return self.of_client()._call(args, {}, response_key or "", consistency, timeout_s)
 
     def _call(
         self,
@@ -250,6 +259,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
         With `is_brief`, it gets so few calls that it can travel in them. Raises as `name` does.
         """
+        if (remote := self.of_client()) is not self:
+            return remote.fixed(is_brief)
         if isinstance(self._name, str):
             return self
         name, body = self._name.for_call() if is_brief else (self._name.register(), b"")

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from datetime import datetime, timezone
 from typing import Any, Final, TypedDict
 
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
+
+MAX_DELAY_S: Final = 1e9
+_LAST_S: Final = datetime(9999, 1, 1, tzinfo=timezone.utc).timestamp()
 
 
 class Changes(TypedDict, total=False):
@@ -19,11 +23,18 @@ class Changes(TypedDict, total=False):
     key: str | None
     detached: bool
     executor: str | None
+    delay_s: float | None
+    at: datetime | None
+    limit: str | None
+    lock: str | None
 
 
 @dataclass(frozen=True)
 class Options:
-    """How a call is run. The constructor raises BadMessageError for a value that is not allowed."""
+    """How a call is run. The constructor raises BadMessageError for a value that is not allowed.
+
+    Stored functions contain pickles without the newer fields, so each field needs a default.
+    """
 
     retries: int = 0
     """How often the call is repeated after an error."""
@@ -41,6 +52,14 @@ class Options:
     """The call goes on if its program dies, and its result is kept."""
     executor: str | None = None
     """The kind of executor that runs it."""
+    delay_s: float | None = None
+    """The call is a job that starts so long after its acceptance..."""
+    at: datetime | None = None
+    """...or at this time."""
+    limit: str | None = None
+    """The name of a limit for calls at once, or for their rate."""
+    lock: str | None = None
+    """Calls with the same lock run one at a time."""
 
     def __post_init__(self) -> None:
         errors = self.retry_on if isinstance(self.retry_on, tuple) else (self.retry_on,)
@@ -52,20 +71,38 @@ class Options:
             "time_limit_s": limit_s is None
             or (_is_number(limit_s, (int, float)) and 0.001 <= limit_s <= 4e6),
             "priority": _is_number(self.priority, int) and abs(self.priority) < 2**31 - 1,
-            "key": self.key is None or (isinstance(self.key, str) and self.key != ""),
+            "key": _is_name(self.key),
             "detached": isinstance(self.detached, bool),
-            "executor": self.executor is None or (isinstance(self.executor, str) and self.executor != ""),
+            "executor": _is_name(self.executor),
+            "delay_s": self.delay_s is None
+            or (_is_number(self.delay_s, (int, float)) and 0 <= self.delay_s <= MAX_DELAY_S),
+            "at": self.at is None or (isinstance(self.at, datetime) and self.at.utcoffset() is not None),
+            "limit": _is_name(self.limit),
+            "lock": _is_name(self.lock),
         }
         for name, allowed in _ALLOWED.items():
             if not is_allowed[name]:
                 raise BadMessageError(f"{name} = {getattr(self, name)!r} is not allowed: {allowed}")
+        if self.at is not None:
+            if self.delay_s is not None:
+                raise BadMessageError("give delay_s or at, not both")
+            # In their own zone, the two moments of a repeated hour are equal.
+            at_s = min(max(self.at.timestamp(), 1.0), _LAST_S)
+            object.__setattr__(self, "at", datetime.fromtimestamp(at_s, timezone.utc))
+        if self.is_delayed:
+            object.__setattr__(self, "detached", True)
+
+    @property
+    def is_delayed(self) -> bool:
+        return self.delay_s is not None or self.at is not None
 
     def changed(self, changes: Changes) -> Options:
         """Return these options with other values. Raises BadMessageError, and TypeError for other names."""
         for name in changes:
             if name not in _ALLOWED:
                 raise TypeError(f"there is no option {name!r}: use {', '.join(_ALLOWED)}")
-        return replace(self, **changes)  # type: ignore[arg-type]
+        start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
+        return replace(self, **{**start, **changes})  # type: ignore[arg-type]
 
     def message(self) -> pb.CallOptions:
         errors = [f"{error.__module__}:{error.__qualname__}" for error in self.retry_on] or ["none"]
@@ -77,6 +114,10 @@ class Options:
             key=self.key,
             detached=self.detached,
             kind=self.executor,
+            delay_s=self.delay_s,
+            at_unix_s=self.at.timestamp() if self.at else None,
+            limit=self.limit,
+            lock=self.lock,
         )
 
 
@@ -88,7 +129,15 @@ _ALLOWED: Final = {
     "key": "give a string that is not empty",
     "detached": "give True or False",
     "executor": 'give the name of a kind of executor, such as "gpu"',
+    "delay_s": "give seconds, from 0 to a billion",
+    "at": "give a datetime with a time zone, such as datetime.now(timezone.utc)",
+    "limit": "give a string that is not empty",
+    "lock": "give a string that is not empty",
 }
+
+
+def _is_name(value: Any) -> bool:
+    return value is None or (isinstance(value, str) and value != "")
 
 
 def _is_number(value: Any, kind: Any) -> bool:

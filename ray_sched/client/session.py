@@ -55,7 +55,8 @@ CREATE_RETRY_S: Final = 0.5
 _Names = list[str]  # inside the class, `list` is a method
 
 
-_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+_sessions: weakref.WeakKeyDictionary[Session, None] = weakref.WeakKeyDictionary()
+"""In the order in which they were made."""
 _inherited: list[Any] = []
 """What a forked process has of its parent's connections. It must neither use nor free them."""
 
@@ -103,7 +104,11 @@ class Session:
         """Returns a new session with the same scheduler. None if this one is closed."""
         self._connecting = threading.Lock()
         self._parents_calls = self.calls
-        _sessions.add(self)
+        _sessions[self] = None
+
+    @property
+    def kvs(self) -> KvsClient:
+        return self._kvs
 
     def _after_fork(self) -> None:
         self._connecting = threading.Lock()
@@ -129,6 +134,7 @@ class Session:
         calls.shows_prints = before.shows_prints
         calls.renewals.number, calls.renewals.by_name = before.renewals.number, before.renewals.by_name
         vars(self).update({name: getattr(new, name) for name in self._of_process()})
+        del _sessions[new]
 
     def list(self, prefix: str = "", *, timeout_s: float | None = None) -> _Names:
         """Return the sorted names of the registered functions that start with `prefix`."""
@@ -309,6 +315,12 @@ class Session:
 
 def not_registered(function: str) -> FunctionNotFoundError:
     return FunctionNotFoundError(f"no function {function!r} is registered: register it first")
+
+
+def open_sessions(host: str = "") -> list[Session]:
+    """Return the sessions that are not closed, the latest last: all, or those with this host."""
+    found = [reference() for reference in _sessions.keyrefs()]
+    return [each for each in found if each and each.connect_again and host in ("", each._host)]
 
 
 def _after_fork() -> None:

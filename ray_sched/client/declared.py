@@ -1,0 +1,385 @@
+"""`@ray_sched.function`: remote functions that need no client until they are called.
+
+A function of a module is registered as `module.function`, so all programs with that module share it. While
+old and new programs run side by side, the one that has imported the module last decides its code. The store
+has a `_Version` for each name, and programs with an earlier import leave the function alone. Executors count
+as the program whose source files they run.
+
+Programs read the version again every `CHECK_S`. That repairs two registrations that have overlapped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import inspect
+import logging
+import math
+import os
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, overload
+
+from ray_sched.client import tracing
+from ray_sched.client.client import Client, _AnyResult, _Decorator, _FunctionOptions
+from ray_sched.client.connecting import CONNECT_S, connect, reconnect
+from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.future import Future
+from ray_sched.client.options import DEFAULTS, Changes, Options
+from ray_sched.client.request_builders import check_consistency
+from ray_sched.client.session import Session, open_sessions
+from ray_sched.client.uploads.registration import Snapshot, qualified_name
+from ray_sched.code import sources
+from ray_sched.code.function_code import check_callable
+from ray_sched.code.hashes import describe_code
+from ray_sched.core.catalog.registry import FUNCTIONS
+from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, TimedOutError
+from ray_sched.runtime import nesting
+from ray_sched.serialization import own_modules
+from ray_sched.wire.codec import check_name
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+log = logging.getLogger(__name__)
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+VERSIONS: Final = "ray_sched/versions/"
+"""The beginning of the keys of versions: by a function's name, and by the hash of a program's sources."""
+CHECK_S: Final = 60.0
+"""A version from further in the future than this does not count: its machine's clock was wrong."""
+
+
+class _Settings(_FunctionOptions, Changes, total=False):
+    """What `function` takes."""
+
+
+@overload
+def function(
+    function: Callable[..., _AnyResult], /, **options: Unpack[_Settings]
+) -> RemoteFunction[..., Any]: ...
+
+
+@overload
+def function(
+    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[_Settings]
+) -> RemoteFunction[P, R]: ...
+
+
+@overload
+def function(
+    function: Callable[P, Iterator[R] | AsyncIterator[R]], /, **options: Unpack[_Settings]
+) -> RemoteFunction[P, list[R]]: ...
+
+
+@overload
+def function(function: Callable[P, R], /, **options: Unpack[_Settings]) -> RemoteFunction[P, R]: ...
+
+
+@overload
+def function(**options: Unpack[_Settings]) -> _Decorator: ...
+
+
+def function(function: Any = None, /, **options: Any) -> Any:
+    """Return a remote function that connects when it is first called. Also a decorator.
+
+    At the top of a module, its name is `module.function`. In a script, a notebook or another function, it
+    belongs to this program. [Jobs](jobs.md#functions) says which group it uses.
+
+    Args:
+        function: A Python function.
+        **options: Those of `Client.function`, and those of `RemoteFunction.options`.
+
+    Raises:
+        BadMessageError: The object is not a function, or a value is not allowed.
+
+    Example:
+        ```python
+        @ray_sched.function(retries=5)
+        def send_mail(order: int) -> None: ...
+
+
+        send_mail.enqueue(17)
+        ```
+    """
+    if unknown := options.keys() - _Settings.__annotations__.keys():
+        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(_Settings.__annotations__)}")
+    changes: Any = {name: value for name, value in options.items() if name in Changes.__annotations__}
+    settings = {name: value for name, value in options.items() if name in _FunctionOptions.__annotations__}
+    of_calls = DEFAULTS.changed(changes) if changes else DEFAULTS
+    check_consistency(settings.get("consistency", "normal"))
+
+    def declare(decorated: Any) -> DeclaredFunction[..., Any]:
+        check_callable(decorated, qualified_name(decorated))
+        if isinstance(decorated, RemoteFunction):
+            raise BadMessageError(f"{decorated!r} is a remote function already: use its method `options`")
+        name = settings.get("name")
+        name = _name_of(decorated) if name is None else check_name("a function", name)
+        declaration = _Declaration(decorated, {**settings, "name": name}, of_calls, time.time())
+        return DeclaredFunction(declaration)
+
+    return declare if function is None else declare(function)
+
+
+def _name_of(function: Any) -> str | None:
+    """Return the name of a function that a module defines."""
+    module, path = getattr(function, "__module__", None), getattr(function, "__qualname__", "<")
+    is_in_module = module not in (None, "__main__", "__mp_main__") and "<" not in path
+    return f"{module}.{path}" if is_in_module and not inspect.ismethod(function) else None
+
+
+class DeclaredFunction(RemoteFunction[P, R]):
+    """What `function` returns. Each use goes to a `RemoteFunction` with a client: see `of_client`."""
+
+    def __init__(self, declaration: _Declaration, options: Options | None = None) -> None:
+        """Without `options`, this is the object that the decorator returns."""
+        if options is None:
+            functools.update_wrapper(self, declaration.function, updated=())
+            declaration.decorated = self
+        self._declaration = declaration
+        self._options = options or declaration.options
+        self.function = declaration.function
+        self.is_plain = True
+
+    @property
+    def has_options(self) -> bool:
+        """Whether it has other options than the source file gives it."""
+        return super().has_options and self._options != self._declaration.options
+
+    def with_options(self, options: Options) -> RemoteFunction[P, R]:
+        return DeclaredFunction(self._declaration, options)
+
+    def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
+        nesting.depth_of_calls()  # raises while an executor imports the module
+        client = client if isinstance(client, Client) else _default_client()
+        remote: RemoteFunction[P, R] = self._declaration.remote(client)
+        return remote if remote._options is self._options else remote.with_options(self._options)
+
+    def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+        if tracing.current() is not None and super().has_options:
+            raise InvalidDagError(f"{self!r} has options: in a DAG, use those of the DAG instead")
+        return super().__call__(*args, **keywords)
+
+    def __reduce__(self) -> Any:
+        declaration = self._declaration
+        if self is not declaration.decorated:
+            return DeclaredFunction.with_options, (declaration.decorated, self._options)
+        if declaration.is_in_module():
+            return vars(self)["__qualname__"]
+        return _declared, (self.function, declaration.settings, self._options)
+
+    def __repr__(self) -> str:
+        return f"RemoteFunction({self._declaration.name or qualified_name(self.function)!r})"
+
+
+def _declared(function: Any, settings: dict[str, Any], options: Options) -> DeclaredFunction[..., Any]:
+    """Unpickle a function. Its code may be of any age."""
+    return DeclaredFunction(_Declaration(function, settings, options, 0.0))
+
+
+class _Version(NamedTuple):
+    imported_at: float
+    """When the program that has registered the function imported it, in Unix seconds."""
+    code: str = ""
+    """The hash of the function's own byte code."""
+
+
+class _Bound(NamedTuple):
+    """A function with a client."""
+
+    client: Client
+    remote: Any
+    renewal: int = 0
+    """`Renewals.number` when it was made."""
+    check_at: float = math.inf
+    snapshot: Snapshot | None = None
+    """What this program has registered; None if it uses the code of another one."""
+
+    def is_current(self) -> bool:
+        return (
+            self.renewal == self.client.calls.renewals.number
+            and time.monotonic() < self.check_at
+            and (self.snapshot is None or self.snapshot.is_current())
+        )
+
+
+class _Declaration:
+    """A decorated function. `settings` are for `Client.function`, and `options` for its calls."""
+
+    def __init__(self, function: Any, settings: dict[str, Any], options: Options, imported_at: float) -> None:
+        self.function = function
+        self.settings = settings
+        self.options = options
+        self.name: str | None = settings["name"]
+        self.decorated: Any = None
+        self._imported_at = imported_at
+        self._bound: _Bound | None = None
+        self._has_warned = False
+
+    def is_in_module(self) -> bool:
+        """Return whether others find the function by importing its module."""
+        with contextlib.suppress(AttributeError, KeyError):
+            module, path = sys.modules[self.decorated.__module__], self.decorated.__qualname__
+            return _name_of(self.decorated) is not None and attrgetter(path)(module) is self.decorated
+        return False
+
+    def remote(self, client: Client) -> Any:
+        """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
+        bound = self._bound
+        if bound is None or bound.client is not client or not bound.is_current():
+            with _one_at_a_time():
+                is_first = self._bound is None or self._bound.client is not client
+                bound = self._bind(client)
+                if is_first and self.name is not None and nesting.home is None:
+                    self._bind_neighbours(client)
+        return bound.remote
+
+    def _bind_neighbours(self, client: Client) -> None:
+        """Register the module's other functions, too: their jobs may wait, and this program may call none."""
+        variables = getattr(sys.modules.get(getattr(self.function, "__module__", "")), "__dict__", {})
+        for each in [*variables.values()]:
+            if type(each) is DeclaredFunction and each._declaration.name is not None:
+                with contextlib.suppress(BadMessageError):  # its own call raises this
+                    each._declaration._bind(client)
+
+    def _bind(self, client: Client) -> _Bound:
+        before, renewal = self._bound, client.calls.renewals.number
+        if before is not None and before.client is not client:
+            before = None
+        if before is not None and before.is_current():
+            return before
+        imported_at = self._imported_at if nesting.home is None else _imported_by_program(client)
+        if self.name is None or imported_at is None:
+            private = {**self.settings, "name": None}
+            remote = before.remote if before else client.function(self.function, **private)
+            bound = _Bound(client, remote.with_options(self.options), renewal)
+        else:
+            snapshot = self._register(client, self.name, imported_at, before and before.snapshot)
+            remote = RemoteFunction(
+                client,
+                self.name,
+                self.settings.get("consistency", "normal"),
+                options=self.options,
+                function=self.function,
+                register=functools.partial(self.remote, client),
+            )
+            bound = _Bound(client, remote, renewal, time.monotonic() + CHECK_S, snapshot)
+        self._bound = bound
+        return bound
+
+    def _register(
+        self, client: Client, name: str, imported_at: float, snapshot: Snapshot | None
+    ) -> Snapshot | None:
+        """Register the function unless the group has the same or later code. For the result see `_Bound`."""
+        code = getattr(inspect.unwrap(self.function), "__code__", None)
+        own = _Version(imported_at, _hash(describe_code(code).encode() if code else b""))
+        known, is_program = _read(client, name), nesting.home is None
+        if known is not None and known.imported_at >= imported_at and client.kvs.existing([FUNCTIONS + name]):
+            if known.imported_at > imported_at or not is_program:
+                if known.code != own.code and is_program and not self._has_warned:
+                    self._has_warned = True
+                    log.warning("%s runs with other code, that of a program which has started later", name)
+                return None
+            if snapshot is not None and snapshot.is_current():
+                return snapshot
+        if self.is_in_module() and not own_modules.is_own(self.function.__module__):
+            # Executors have the installed module. With this name, pickle refers to the function there.
+            self.function.__qualname__ = f"{self.decorated.__qualname__}.function"
+        _write(client, name, own)
+        try:
+            client.function(self.function, **self.settings)
+        except BaseException:
+            _write(client, name, known or _Version(0.0), waits=False)
+            raise
+        if (other := _read(client, name)) != own:
+            # Two registrations have overlapped. With the earlier time, the later program repeats its own.
+            _write(client, name, min(own, other or own))
+        if not is_program:
+            return None
+        _write(client, _hash(sources.current().archive), _Version(imported_at))
+        return Snapshot(self.function)
+
+
+def _imported_by_program(client: Client) -> float | None:
+    """On an executor, return the time of the program whose function runs; None if it has registered none."""
+    version = _read(client, _hash(sources.current().archive))
+    return None if version is None else version.imported_at
+
+
+def _read(client: Client, name: str) -> _Version | None:
+    imported_at, _, code = (client.kvs.get_bytes(VERSIONS + name) or b"").decode().partition(" ")
+    if not imported_at or float(imported_at) > time.time() + CHECK_S:
+        return None
+    return _Version(float(imported_at), code)
+
+
+def _write(client: Client, name: str, version: _Version, *, waits: bool = True) -> None:
+    put = client.kvs.put_bytes if waits else client.kvs.put_bytes_future
+    put(VERSIONS + name, f"{version.imported_at!r} {version.code}".encode())
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
+# --- the client ---
+
+_clients: dict[str, Client] = {}
+"""By the value of `RAY_SCHED_HOST`. After a fork they connect again by themselves."""
+_lock = threading.RLock()
+_failure: tuple[float, Exception | None] = 0.0, None
+"""When the group last did not answer, and the error."""
+
+
+def _default_client() -> Client:
+    if nesting.home is not None:
+        return reconnect(nesting.home.host, CONNECT_S)
+    host = os.environ.get("RAY_SCHED_HOST", "")
+    client = _clients.get(host)
+    if client is None or client.connect_again is None:
+        with _one_at_a_time():
+            client = _clients.get(host)
+            if client is None or client.connect_again is None:
+                client = _clients[host] = _connect(host)
+    return client
+
+
+def _connect(host: str) -> Client:
+    """Connect as the program's latest client has, if there is one for this host: that may have needed keys."""
+    for other in reversed(open_sessions(host)):
+        if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
+            # The program may close its client at any time. Only a group from `start` ends with it.
+            client: Any = connect_again() if other.group is None else other
+            return client  # type: ignore[no-any-return]
+    return connect()
+
+
+@contextlib.contextmanager
+def _one_at_a_time() -> Iterator[None]:
+    """Let one thread connect or register. If the group is down, the others do not wait for it in turn."""
+    global _failure
+    began = time.monotonic()
+    with _lock:
+        failed_at, error = _failure
+        if error is not None and failed_at > began:
+            raise type(error)(*error.args)
+        try:
+            yield
+        except (NotRunningError, TimedOutError) as raised:
+            _failure = time.monotonic(), raised
+            raise
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)

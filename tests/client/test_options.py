@@ -1,0 +1,55 @@
+"""The options of a call, as values."""
+
+from __future__ import annotations
+
+import pickle
+from datetime import datetime, timezone
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.errors import BadMessageError
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
+
+
+def test_a_delay_makes_a_job_and_replaces_the_one_before() -> None:
+    delayed = DEFAULTS.changed({"delay_s": 5})
+    assert (delayed.message().delay_s, delayed.message().detached) == (5, True)
+    at_noon = delayed.changed({"at": NOON}).message()
+    assert (at_noon.delay_s, at_noon.at_unix_s) == (0, NOON.timestamp())
+
+
+def test_the_two_moments_of_a_repeated_hour_differ() -> None:
+    first = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert Options(at=first) != Options(at=first.replace(fold=1))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"delay_s": -1},
+        {"delay_s": float("nan")},
+        {"delay_s": "5"},
+        {"at": datetime(2030, 1, 1)},
+        {"at": 5},
+        {"at": NOON, "delay_s": 1},
+        {"limit": ""},
+        {"lock": 17},
+    ],
+    ids=str,
+)
+def test_a_wrong_value_is_refused(changes: Any) -> None:
+    with pytest.raises(BadMessageError, match="give"):
+        DEFAULTS.changed(changes)
+
+
+def test_stored_options_without_the_newer_fields_work() -> None:
+    old = Options(retries=2)
+    for name in "delay_s", "at", "limit", "lock":
+        del vars(old)[name]
+    loaded = pickle.loads(pickle.dumps(old))
+    assert {loaded} == {Options(retries=2)}
+    assert loaded.changed({"lock": "a"}).message() == Options(retries=2, lock="a").message()
