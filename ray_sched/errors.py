@@ -87,6 +87,14 @@ class CallCancelledError(ExecutionError):
     """The call was cancelled by somebody else (`ray-sched cancel`)."""
 
 
+class ResultLostError(ExecutionError):
+    """A large result is gone, because its machine has failed, and its call has no `retries` left."""
+
+
+class UnknownInputError(RefusedError):
+    """The scheduler does not have a call whose result another one needs. Our client then sends the result."""
+
+
 class NoSuchDagError(RefusedError, LookupError):
     """No DAG of that name exists."""
 

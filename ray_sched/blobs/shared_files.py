@@ -1,7 +1,7 @@
 """Passes large objects between processes of one machine in files of shared memory.
 
 The writer sends the file's name to the reader. The reader maps the file copy-on-write: so an object uses the
-file's memory until it is changed. `file_transfers` copies files between machines.
+file's memory until it is changed. `transfers` copies files between machines.
 
 Writing to new memory takes several times as long as writing to used memory. So files that are no longer
 needed are kept for a while as spare files, and written again. A process also keeps the mappings of the large
@@ -31,7 +31,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 with contextlib.suppress(ImportError):  # Windows has no `fcntl`, and no shared memory for these files
     import fcntl
@@ -154,6 +154,19 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
 
     With `may_reuse`, the file may be a spare file. Then it has to be removed with `remove`.
     """
+    parts = parts_of(obj, by_name=by_name)
+    if len(parts) == 1 and parts[0].nbytes < LARGE_BYTES:
+        return False
+    try:
+        with new_file(path, reuses=None if may_reuse else ()) as (file, _):
+            write_parts(file, parts, note)
+    except OSError:
+        return False
+    return True
+
+
+def parts_of(obj: Any, *, by_name: bool) -> list[memoryview]:
+    """Return an object's pickle, and its large buffers. Raises what pickling the object raises."""
     buffers: list[memoryview] = []
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
@@ -165,14 +178,7 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
         return False
 
     body = pickling.dumps(obj, 5, keep, by_name=by_name)
-    if not buffers and len(body) < LARGE_BYTES:
-        return False
-    try:
-        with new_file(path, reuses=None if may_reuse else ()) as (file, _):
-            write_parts(file, [memoryview(body), *buffers], note)
-    except OSError:
-        return False
-    return True
+    return [memoryview(body), *buffers]
 
 
 @contextlib.contextmanager
@@ -301,19 +307,24 @@ def only_part_of(buffer: memoryview) -> str:
 
 
 class Content:
-    """The content of a file. Raises FileNotFoundError, and ValueError if the file has another format."""
+    """The content of a file, by its path or as its bytes. Raises FileNotFoundError, and ValueError if the
+    file has another format."""
 
-    def __init__(self, path: str) -> None:
-        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            content = _mapped_file(file, path)
-        finally:
-            os.close(file)
+    def __init__(self, source: str | bytearray) -> None:
+        if isinstance(source, str):
+            file = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                content = _mapped_file(file, source)
+            finally:
+                os.close(file)
+        else:
+            content = memoryview(source)
         self.note, count = HEAD.unpack_from(content)
         sizes = struct.unpack_from(f"={count}Q", content, HEAD.size)
-        self.parts = [
-            content[start : start + size] for start, size in zip(_starts(sizes), sizes, strict=True)
-        ]
+        starts = _starts(sizes)
+        self.parts = [content[start : start + size] for start, size in zip(starts, sizes, strict=True)]
+        self.whole = content[: starts[-1] + sizes[-1]]
+        """The file may be longer, if it was a spare file."""
 
     def load(self) -> Any:
         """Return the object. Raises what unpickling raises."""
@@ -334,7 +345,8 @@ def _mapped_file(file: int, path: str) -> memoryview:
         raise FileNotFoundError(path)
     if len(_mapped) >= MAX_MAPPED:
         content = bytearray(os.fstat(file).st_size)
-        os.preadv(file, [content], 0)
+        with open(file, "rb", closefd=False) as reader:
+            reader.readinto(content)
         return memoryview(content)
     mapped = _Mapping(file, 0, access=mmap.ACCESS_COPY)
     mapped.path = path
@@ -393,22 +405,6 @@ def digest(content: bytes | memoryview) -> str:
     return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
 
 
-@contextlib.contextmanager
-def opened(name: str) -> Iterator[tuple[BinaryIO, int]]:
-    """Yield a file and the size of its content: it may have been a larger spare file."""
-    content = content_of(name)  # while this exists, nobody writes to the file
-    sizes = [len(part) for part in content.parts]
-    with open(_path(name), "rb") as file:
-        yield file, _starts(sizes)[-1] + sizes[-1]
-
-
-def claim(name: str) -> str:
-    """Make another process's file one of this process, and return its new name. Raises FileNotFoundError."""
-    own = _new_name()
-    os.rename(_path(name), _path(own))
-    return own
-
-
 class OwnFile:
     """Removes a file when this object is garbage-collected."""
 
@@ -437,6 +433,11 @@ def remove(name: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         path = _path(name)
         os.rename(path, f"{path}{SPARE}")
+
+
+def make_spare(path: str) -> None:
+    """As `remove`, for a file in another folder of shared memory. Raises OSError."""
+    os.rename(path, _path(_new_name() + SPARE))
 
 
 def remove_spare() -> None:
@@ -480,6 +481,12 @@ def _path(name: str) -> str:
     if path is None or "/" in name or name.startswith("."):
         raise FileNotFoundError(name)
     return f"{path}/{name}"
+
+
+def size_of(parts: Sequence[memoryview]) -> int:
+    """Return the size of a file with these parts."""
+    sizes = [part.nbytes for part in parts]
+    return _starts(sizes)[-1] + sizes[-1]
 
 
 def _starts(sizes: Sequence[int]) -> list[int]:

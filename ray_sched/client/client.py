@@ -577,6 +577,8 @@ class Client(Jobs, concurrent.futures.Executor):
             return
         for mapped in self._maps:
             mapped.stop(NotRunningError("the client was closed before all calls of the map were made"))
+        if self.group is not None:
+            self.calls.large_results.reconnect = None
         self._shared.close()
         self.calls.close()
         self._connection.close()

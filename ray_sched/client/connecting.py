@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -122,6 +124,10 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     client.calls.shows_prints = True
     client.connect_again = partial(_connected, host, local_ip, kvs_ports, own_keys, timeout_s)
     client.has_only_ours = ONLY_OURS in (group or "").split() and not client.is_original
+    client.calls.has_only_ours = client.has_only_ours
+    results = client.calls.large_results
+    results.may_connect = own_keys is None and not relay_port
+    results.reconnect = partial(_reconnected, partial(_connected, host, local_ip, kvs_ports, own_keys))
     if client.has_only_ours and own_keys is None and not relay_port:
         client.calls.large_values.allow_transfers(local_ip)
     if nesting.home is None:  # else the calls belong to the programs that call functions here
@@ -129,6 +135,14 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
         pickling.executors_python = versions.python if versions and versions.python != PYTHON else None
         client.calls.report_program()
     return client
+
+
+@contextlib.contextmanager
+def _reconnected(
+    connect: Callable[[float], Client], timeout_s: float
+) -> Iterator[tuple[Connection, KvsClient]]:
+    with contextlib.closing(connect(timeout_s)) as client:
+        yield client._connection, client._kvs
 
 
 def _split(host: str) -> tuple[str, int]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
+from ray_sched.blobs.shared_files import Content
 from ray_sched.errors import BadMessageError, KeyMissingError, NotRunningError, TimedOutError, why_command
 from ray_sched.kvs.lattices import (
     Lattice,
@@ -20,9 +21,9 @@ from ray_sched.kvs.lattices import (
 )
 from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.reference import CloudburstReference
-from ray_sched.runtime import nesting
+from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import error_of
-from ray_sched.serialization.values import as_error, from_value
+from ray_sched.serialization.values import as_error, dumps, from_content, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -66,11 +67,25 @@ class _Waiters(list[Any]):
         super().append(waiter)
 
 
+class LargeResult:
+    """Stands for a result that is where it was made. `read` returns it, or an error value."""
+
+    def __init__(self, owner: object, read: Callable[[], Content | bytes]) -> None:
+        self.owner = owner
+        self.is_read = False
+        self._read = read
+
+    def __call__(self) -> Content | bytes:
+        result, self.is_read = self._read(), True
+        return result
+
+
 class Future(concurrent.futures.Future[R], Generic[R]):
     """The result of a call, which may not be there yet.
 
     It is a `concurrent.futures.Future`, so `as_completed` and `wait` work with it. In asyncio, `await` it. As
-    an argument of another call, it is replaced by its result; that call starts when the result is there.
+    an argument of another call, also within a list or a dictionary, it is replaced by its result; that call
+    starts when the result is there. A large result stays on its machine until `result` is called.
 
     Example:
         ```python
@@ -99,7 +114,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     ) -> None:
         """`what` names the call in errors. For the functions see `Connection.receive_until` and `Calls`.
 
-        `set_result` takes a serialized `Value`, a lattice, or a function that reads the lattice.
+        `set_result` takes a serialized `Value`, a lattice, a function that reads the lattice, or a
+        `LargeResult`.
         """
         # As the standard library's constructor, but with a smaller condition.
         condition: Any = _Condition()
@@ -115,8 +131,6 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """The call's id."""
         self.key = key
         """The key at which the result is stored; None if it is sent to this client."""
-        self.file: object = None
-        """Keeps the result's file in shared memory."""
         self._outcome: tuple[Any, BaseException | None] | None = None
         """The result as an object, or the function's error."""
 
@@ -143,7 +157,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         super().set_result(result)
         # Only reading the result shows whether it is an error.
         if any(getattr(waiter, "stop_on_exception", False) for waiter in [*self._waiting]):
-            if callable(result):  # it waits for the store, which this thread must not
+            if callable(result) and self.large is None:  # it waits for the store, which this thread must not
                 threading.Thread(target=self._wake_if_failed, name="result", daemon=True).start()
             else:
                 self._wake_if_failed()
@@ -174,6 +188,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             RefusedError: The call could not run. Its subclass says why, for instance `FunctionNotFoundError`.
             TimedOutError: There is no result yet. You can call `result` again.
             BadMessageError: The result cannot be read here, for instance because a module is missing.
+            ResultLostError: The result was large, and its machine has failed.
             NotRunningError: The client was closed.
             CancelledError: The call was cancelled.
         """
@@ -199,7 +214,26 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             TimedOutError: There is no result yet.
             CancelledError: The call was cancelled.
         """
+        # Only fetching a large result would show an error. asyncio needs that: it calls `result` unguarded.
+        is_large = self._outcome is None and self._wait(timeout) is None and self.large is not None
+        if is_large and asyncio._get_running_loop() is None:
+            return None
         return self.outcome(timeout)[1]
+
+    @property
+    def large(self) -> LargeResult | None:
+        """Not for users."""
+        return self._result if type(self._result) is LargeResult else None
+
+    @property
+    def at_hand(self) -> bytes | None:
+        """Not for users: `raw`, if that has come in a message."""
+        return self._result if type(self._result) is bytes else None
+
+    @property
+    def has_callbacks(self) -> bool:
+        """Not for users."""
+        return bool(self._done_callbacks)
 
     def done(self, timeout_s: float = 0.0) -> bool:
         """Return whether the call has a result or an error. Wait for it for up to `timeout_s` seconds."""
@@ -244,16 +278,20 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         if error is not None:
             raise error
         received = self._received()
+        if isinstance(received, Content):
+            return dumps(from_content(received), by_name=True)
         return received if isinstance(received, bytes) else payload_of(received)
 
     def __await__(self) -> Generator[Any, None, R]:
         result = asyncio.wrap_future(self)
         return (result if self._has_ended() else nesting.Awaited(result)).__await__()
 
-    def __reduce__(self) -> str:
-        raise TypeError(
-            "a future cannot be sent: use its result(), or pass it as an argument of its own, not in a list"
-        )
+    def __reduce__(self) -> tuple[Any, ...]:
+        if (name_of := placeholders.naming.get()) is None:
+            raise TypeError(
+                "a future can only be sent as an argument of a call: pass it, or use its result()"
+            )
+        return placeholders.result_of, (name_of(self),)
 
     def __repr__(self) -> str:
         return f"Future({self.what}, id={self.id!r})"
@@ -280,9 +318,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                     f"happened to it: {self.why}"
                 ) from None
 
-    def _received(self) -> bytes | Lattice:
+    def _received(self) -> bytes | Lattice | Content:
         received: Any = self._result
-        result: bytes | Lattice = received() if callable(received) else received
+        result: bytes | Lattice | Content = received() if callable(received) else received
         return result
 
     def outcome(self, timeout: float | None = None) -> tuple[Any, BaseException | None]:
@@ -297,8 +335,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                 return None, failure  # the next attempt may succeed
         return self._outcome
 
-    def _decode(self, received: bytes | Lattice) -> tuple[Any, BaseException | None]:
+    def _decode(self, received: bytes | Lattice | Content) -> tuple[Any, BaseException | None]:
         try:
+            if isinstance(received, Content):
+                return from_content(received), None
             if not isinstance(received, bytes):
                 if isinstance(received, (SetLattice, OrderedSetLattice)):
                     return object_in(received), None

@@ -29,7 +29,7 @@ from ray_sched.client.future import Future
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.runtime import nesting
-from ray_sched.runtime.remote_errors import RemoteTraceback
+from ray_sched.runtime.remote_errors import add_note
 
 T = TypeVar("T")
 
@@ -289,11 +289,7 @@ def _constant(iterables: Sequence[Iterable[Any]]) -> list[Iterable[Any]] | None:
 
 def _add_note(error: BaseException, item: Item, number: int) -> None:
     """Say which item an error is about."""
-    note = f"This is item {number} of the map (from 0): {', '.join(map(reprlib.repr, item))}"
-    if sys.version_info >= (3, 11):
-        error.add_note(note)
-    else:
-        error.__cause__ = RemoteTraceback(f"{error.__cause__ or ''}\n{note}")
+    add_note(error, f"This is item {number} of the map (from 0): {', '.join(map(reprlib.repr, item))}")
 
 
 def with_progress(results: Iterator[T], iterables: Iterable[Iterable[Any]]) -> Iterator[T]:

@@ -29,6 +29,7 @@ from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.runner import Runner
+from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.journal.journal_file import Journal
@@ -151,6 +152,8 @@ class Components:
         self.reports = Reports(
             config, ip, tid, kind, time.monotonic(), self.load, journal, keys, replaces_process=has_ended
         )
+        self.blobs = MachineBlobs(config, ip, keys, self.kvs, self.reports.kept)
+        self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
         """The outcome of what the previous process had started."""
@@ -196,10 +199,12 @@ class Components:
             self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change
         )
         missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
-        self.argument_reader = ArgumentReader(self.cache, self.functions, missing_keys, self.unlocked)
+        self.argument_reader = ArgumentReader(
+            self.cache, self.blobs, self.functions, missing_keys, self.unlocked
+        )
         self.endings = Endings(
-            self.functions, self.reports, self.original_answers, self.prints, history, self.unlocked,
-            constants.remembered,
+            self.functions, self.reports, self.original_answers, self.blobs, self.prints, history,
+            self.unlocked, constants.remembered,
         )  # fmt: skip
         self.runner = Runner(
             functions=self.functions,
@@ -246,6 +251,7 @@ class Components:
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)
         self.cache.clear()
+        self.blobs.close()
         self.kvs.close()
         if nesting.home is self._home:
             nesting.home = None

@@ -69,7 +69,7 @@ class IngressActor:
     def retire(self, address: Address) -> bool:
         """From the Policy: an executor that has no work shall get no further calls. Returns False if it
         has some."""
-        return self._in_loop(lambda now: self._loop.executors.retire(address))
+        return self._in_loop(lambda now: self._loop.executors.retire(address, now))
 
     @ray.method(concurrency_group="events")
     def supply(self, supply: Supply) -> None:

@@ -12,16 +12,18 @@ from typing import Any, Final, NamedTuple
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, PAUSE, QUEUED, SENT, Call, Ended, Sent
+from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, INPUTS, PAUSE, QUEUED, SENT, Call, Ended, Sent
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
+from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 
 MAX_WAITING_SHOWN: Final = 100
 MAX_RETRIES_SHOWN: Final = 20
+MAX_INPUTS_SHOWN: Final = 3
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
@@ -32,6 +34,7 @@ _EVENTS: Final = {
     events.STREAM: "its first item is sent",
     events.GIVE_UP: "it gets an error, unless its executor has stored a result",
     events.STORE: "its result is stored",
+    events.REMAKE: "its result is lost, and is made again",
 }
 
 
@@ -60,6 +63,8 @@ class CallReport(NamedTuple):
     """Whether its result is JSON, or BYTES."""
     awaited_key: str = ""
     """Where original executors store its result, for as long as the Ingress expects that."""
+    waits_for: str = ""
+    """If it is held: for what."""
 
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
@@ -80,6 +85,10 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
                 "next_attempt_in_s": round(max(0.0, call.detail[1] - now), 3),
             }
             for call in heapq.nsmallest(MAX_RETRIES_SHOWN, paused, key=lambda call: call.came_at)
+        ],
+        "results": [
+            {"machine": ip or "store", "results": count, "bytes": size}
+            for ip, count, size in owner.blobs.sizes()
         ],
         "calls_by_function": owner.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(program_of(call.id) for call in (*calls, *held))),
@@ -151,7 +160,18 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.header.is_dag,
         call.header.fields.as_json,
         call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT and not call.marks else "",
+        _waits_for(owner, call),
     )
+
+
+def _waits_for(owner: CallOwner, call: Call) -> str:
+    """Return what a call waits for, unless that is an executor or a time."""
+    if call.state != HELD or call.detail[0] != INPUTS:
+        return ""
+    open = [each for each in owner.inputs.of.get(call, ()) if not each.is_over]
+    named = ", ".join(f"{each.id} of {title(each.header.name)}" for each in open[:MAX_INPUTS_SHOWN])
+    more = f" and {len(open) - MAX_INPUTS_SHOWN} more" * (len(open) > MAX_INPUTS_SHOWN)
+    return f"the result of call {named}{more}" if open else "a large input that is copied to the store"
 
 
 def _is_pause(detail: Any) -> bool:
@@ -181,9 +201,10 @@ def _sent(owner: CallOwner) -> Iterator[Call]:
 
 
 def _held(owner: CallOwner, most: int | None = None) -> list[Call]:
-    """Return the calls that wait for their next attempt, or for their arguments."""
+    """Return the calls that wait for their next attempt, for their arguments, or for their inputs."""
     timers = itertools.islice(owner.timers, most)
-    return [call for due, _, call in timers if call.state == HELD and call.detail[1] == due]
+    timed = [call for due, _, call in timers if call.state == HELD and call.detail[1:2] == (due,)]
+    return [*timed, *itertools.islice(owner.inputs.waiting, most)]
 
 
 def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
@@ -261,6 +282,11 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
     if call.state == HELD and call.detail[0] == PAUSE:
         attempt = f"attempt {call.failures + 1} of {call.header.options.retries + 1}"
         return f"{what}: {attempt} begins in {max(0.0, call.detail[1] - now):.1f} s"
+    if reason := _waits_for(owner, call):
+        return f"{what}: it waits for {reason}"
+    if (blob := owner.blobs.of.get(call)) is not None:
+        places = ", ".join([*blob.machines, *["the store"] * bool(blob.key)])
+        return f"{what}: its result of {blob.size} bytes is " + (f"at {places}" if places else "lost")
     if call.state == HELD:
         return f"{what}: it waits for {'its arguments' if call.detail[0] == ARGUMENTS else 'its functions'}"
     if call.state == SENT and Sent(*call.detail).session:

@@ -69,6 +69,8 @@ class CallRequests:
             try:
                 if not 0 < len(ids) == len({*ids}) == len(arguments) or "" in ids:
                     raise BadMessageError("a batch needs an id of its own and arguments for each call")
+                if len(batch.inputs) not in (0, len(ids)):
+                    raise BadMessageError("a batch needs inputs for each call, or for none")
                 if len(body) > self._max_name_bytes:
                     check_names(self._max_name_bytes, max(ids, key=len))
                 if batch.replaces:
@@ -80,7 +82,8 @@ class CallRequests:
                 refusals += [(id, error) for id in ids]
                 continue
             self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
-            refusals += self._owner.submit(header, ids, arguments, now, peer[1][0])
+            inputs = [each.ids for each in batch.inputs]
+            refusals += self._owner.submit(header, ids, arguments, now, peer[1][0], inputs)
             is_urgent |= header.is_kept  # its caller may wait for nothing else
             if header.key and not refusals:
                 with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
@@ -103,6 +106,7 @@ class CallRequests:
     def on_confirmation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         confirmation = parse(pb.Confirmation, body)
         self._check_caller(confirmation.caller, confirmation.reply_to)
+        self._owner.results.futures.on_heard(confirmation.caller, now)
         if (numbers := self.accepted.pop((peer[0], peer[1][0]), None)) is not None:
             self._reply((peer[0], [peer[1][0], ACCEPTED, b""], False), Reply(b"".join(numbers)))
         return pb.Confirmation(
@@ -119,6 +123,15 @@ class CallRequests:
                 if lookup.caller:
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
         return pb.CallStates(states=states).SerializeToString()
+
+    def on_locate(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        locate = parse(pb.Locate, body)
+        return self._owner.locate(locate.id, locate.unreachable, now)
+
+    def on_release(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        results = self._owner.results
+        results.release(results.futures.release(parse(pb.Release, body)), now)
+        return OK.body
 
     # --- from original programs, and clients of 0.2 ---
 

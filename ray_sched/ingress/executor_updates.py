@@ -236,10 +236,15 @@ class ExecutorUpdates:
             self._out.give_up(address)
             self._on_ended(address, now)
 
-    def retire(self, address: Address) -> bool:
-        """Send an executor no further calls before it leaves. Return False if it has work."""
-        executor = self._table.executors.get(address)
+    def retire(self, address: Address, now: float) -> bool:
+        """Send an executor no further calls before it leaves. Return False if it has work, or if its machine
+        has results that would be lost."""
+        executor, owner = self._table.executors.get(address), self._owner
         if executor is not None and (executor.runs or executor.others or executor.least_depth):
+            return False
+        needed = (each for inputs in owner.inputs.of.values() for each in inputs)
+        session = owner.sessions.by_address.get(address)
+        if session is not None and not owner.blobs.may_leave(session, needed, now):
             return False
         self._table.suspect(address, full=True)
         return True

@@ -68,6 +68,9 @@ class Outside(Protocol):
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         """As `ResultWriter.write`."""
 
+    def remove(self, key: str) -> None:
+        """Remove a key from the store."""
+
     def probe(self, address: Address) -> None:
         """As `Effects.probes` says."""
 
@@ -163,9 +166,9 @@ class CallHandler:
     def flush(self, now: float) -> None:
         """Send the calls for which there is room, and all that the events since the last time have caused."""
         owner, effects, out = self.owner, self.owner.effects, self._out
-        if owner.timers:
-            owner.release_due(now)
-        self._has_more = self._dispatcher.send_waiting(now)
+        owner.release_due(now)
+        self._has_more = self._dispatcher.send_waiting(now) or bool(owner.inputs.due)
+        owner.blobs.flush()
         owner.results.callers.flush(now)
         self.save()
         if effects.to_callers:
@@ -190,6 +193,8 @@ class CallHandler:
             for address in effects.closed:
                 out.close_caller(address)
             effects.writes, effects.fallbacks, effects.probes, effects.closed = [], [], [], []
+        while effects.removals:
+            self._outside.remove(effects.removals.pop())
         if not self._reported and (self.waiting_calls or self._dispatcher.sent != self._sent_before):
             self._report_needed(now)  # the next heartbeat would be later
 
@@ -225,7 +230,7 @@ class CallHandler:
             self._outside.check_programs(missing)
         for program in self.programs.dead(now):
             log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
-            self.owner.results.callers.depart(program, now)
+            self.owner.results.depart(program, now)
             self.owner.cancel(program, pb.Cancellation.RUNNING, now)
             others = detached(program)
             if not any(
@@ -276,7 +281,7 @@ class CallHandler:
     def on_goodbye(self, id: str, now: float) -> None:
         """A program ends normally."""
         self.programs.said_goodbye(id)
-        self.owner.results.callers.depart(id[: self._config.constants.max_name_bytes], now)
+        self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:
         """Send a reply that took longer."""

@@ -200,6 +200,8 @@ class IngressLoop:
             message_types.CREDIT: when_synced(requests.on_credit),
             message_types.CONFIRMATION: when_synced(requests.on_confirmation),
             message_types.LOOKUP: when_synced(requests.on_lookup),
+            message_types.LOCATE: when_synced(requests.on_locate),
+            message_types.RELEASE: when_synced(requests.on_release),
         }
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handle = handlers.get(port, forward)
@@ -368,6 +370,9 @@ class IngressLoop:
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         self._writer.write(writes, fallbacks)
+
+    def remove(self, key: str) -> None:
+        self._writer.remove(key)
 
     def probe(self, address: Address) -> None:
         def probe() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -60,6 +61,10 @@ class ResultWriter:
             for key, lattice in fallback_errors(to, value).items():
                 self._unsent.append((Write(key, 0, b"", True), lattice, False))
         self._send()
+
+    def remove(self, key: str) -> None:
+        with contextlib.suppress(KvsError):  # then it expires
+            self._kvs.remove_future(key)
 
     def retry(self) -> None:
         """Repeat the writes that the store has not answered."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import linecache
 import os
 import re
@@ -13,10 +14,12 @@ import ray_sched
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import (
     CallCancelledError,
+    ExecutionError,
     ExecutorDiedError,
     KeyMissingError,
     OutOfMemoryError,
     RefusedError,
+    ResultLostError,
     TimeLimitError,
     failed,
 )
@@ -54,6 +57,28 @@ def error_of(value: cb.Value, refused: RefusedError, what: str, why: str) -> Bas
     `why` is the command that shows what happened to it.
     """
     remote = value.error
+    if not remote.input_id:
+        return _error_of(remote, refused, what, why)
+    source = f"{title(remote.input_name)!r} (call {remote.input_id})"
+    if remote.cause == cb.RemoteError.CANCELLED:
+        return ExecutionError(f"{what} did not run: an argument was cancelled, the result of {source}")
+    error = _error_of(remote, refused, f"function {source}", why)
+    with contextlib.suppress(Exception):  # the error's class may be frozen
+        add_note(error, f"{what} did not run: it needs the result of {source}, and this is its error")
+    return error
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Let a text be shown with an error's traceback."""
+    if sys.version_info >= (3, 11):
+        error.add_note(note)
+    else:
+        error.__cause__ = RemoteTraceback(f"{error.__cause__ or ''}\n{note}")
+
+
+def _error_of(remote: cb.RemoteError, refused: RefusedError, what: str, why: str) -> BaseException:
+    if remote.cause == cb.RemoteError.RESULT_LOST:
+        return ResultLostError(f"{what}: {refused}")
     if remote.cause == cb.RemoteError.TIME_LIMIT:
         return TimeLimitError(f"{what} {refused}")
     if remote.cause == cb.RemoteError.CANCELLED:

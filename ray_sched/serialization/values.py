@@ -110,11 +110,7 @@ def from_value(value: cb.Value) -> Any:
     cannot be read, for example because a module is missing here.
     """
     if value.shared:
-        content = shared_files.content_of(value.shared)
-        try:
-            return content.load()
-        except Exception as error:
-            raise _not_loaded(error) from error
+        return from_content(shared_files.content_of(value.shared))
     body = value.body
     if value.type == cb.DEFAULT:
         return _unpickle(body)
@@ -133,6 +129,14 @@ def from_value(value: cb.Value) -> Any:
         except ValueError as error:
             raise BadMessageError(f"a JSON value does not parse: {error}") from error
     raise BadMessageError(f"a value has the unknown type {value.type}: send DEFAULT or STRING")
+
+
+def from_content(content: shared_files.Content) -> Any:
+    """Return the object in a file. Raises BadMessageError, as `from_value` does."""
+    try:
+        return content.load()
+    except Exception as error:
+        raise _not_loaded(error) from error
 
 
 def to_json_value(obj: Any) -> cb.Value:

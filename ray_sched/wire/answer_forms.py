@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse_text
+from ray_sched.wire.codec import parse, parse_text
 
 STORED, WATCH, PROGRESS = b"stored:", b"watch:", b"running:"
 RESEND: Final = b"resend:"
 """The call waits for arguments that need no files (`Batch.replaces`)."""
-_IN_FILE: Final = cb.Value(shared="file").SerializeToString()[:2]
-_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, _IN_FILE
+_BLOB: Final = cb.Value(blob=cb.BlobRef(size=1)).SerializeToString()[:2]
+_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, _BLOB
 
 
 class AtKey(NamedTuple):
@@ -47,9 +47,18 @@ def is_result(answer: bytes) -> bool:
     return not answer.startswith(_PREFIXES)
 
 
-def is_in_file(answer: bytes) -> bool:
-    """Return whether an answer is a result in a file of shared memory."""
-    return answer.startswith(_IN_FILE)
+def of_blob(blob: cb.BlobRef) -> bytes:
+    return cb.Value(blob=blob).SerializeToString()
+
+
+def is_blob(answer: bytes) -> bool:
+    """Return whether an answer only says where a large result is."""
+    return answer.startswith(_BLOB)
+
+
+def blob_in(answer: bytes) -> cb.BlobRef:
+    """Raises BadMessageError."""
+    return parse(cb.Value, answer).blob
 
 
 def at_key(answer: bytes) -> AtKey:

@@ -34,7 +34,7 @@ class CallOptions(_message.Message):
     def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "stay_bytes", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "request_id")
     NAME_FIELD_NUMBER: _ClassVar[int]
     IS_DAG_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +55,7 @@ class CallHeader(_message.Message):
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     HAS_FILES_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
+    STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_HASH_FIELD_NUMBER: _ClassVar[int]
     REPETITION_FIELD_NUMBER: _ClassVar[int]
@@ -81,13 +82,14 @@ class CallHeader(_message.Message):
     origin: str
     has_files: bool
     has_replaced_files: bool
+    stay_bytes: int
     fingerprint: str
     arguments_hash: bytes
     repetition: int
     first_name: str
     step: Step
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., stay_bytes: _Optional[int] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
     __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long")
@@ -106,16 +108,42 @@ class Step(_message.Message):
     def __init__(self, dag: _Optional[str] = ..., has_next: bool = ..., batching: bool = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., is_first: bool = ..., is_long: bool = ...) -> None: ...
 
 class Batch(_message.Message):
-    __slots__ = ("header", "ids", "arguments", "replaces")
+    __slots__ = ("header", "ids", "arguments", "replaces", "inputs")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
+    INPUTS_FIELD_NUMBER: _ClassVar[int]
     header: bytes
     ids: _containers.RepeatedScalarFieldContainer[str]
     arguments: _containers.RepeatedScalarFieldContainer[bytes]
     replaces: bool
-    def __init__(self, header: _Optional[bytes] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., replaces: bool = ...) -> None: ...
+    inputs: _containers.RepeatedCompositeFieldContainer[InputIds]
+    def __init__(self, header: _Optional[bytes] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., replaces: bool = ..., inputs: _Optional[_Iterable[_Union[InputIds, _Mapping]]] = ...) -> None: ...
+
+class InputIds(_message.Message):
+    __slots__ = ("ids",)
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ids: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Release(_message.Message):
+    __slots__ = ("caller", "ids", "all_others")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    ALL_OTHERS_FIELD_NUMBER: _ClassVar[int]
+    caller: str
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    all_others: bool
+    def __init__(self, caller: _Optional[str] = ..., ids: _Optional[_Iterable[str]] = ..., all_others: bool = ...) -> None: ...
+
+class Locate(_message.Message):
+    __slots__ = ("id", "unreachable")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    unreachable: str
+    def __init__(self, id: _Optional[str] = ..., unreachable: _Optional[str] = ...) -> None: ...
 
 class Submit(_message.Message):
     __slots__ = ("batches",)
@@ -248,6 +276,16 @@ class Run(_message.Message):
     oldest: int
     def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ...) -> None: ...
 
+class BlobOrders(_message.Message):
+    __slots__ = ("session", "remove", "keep")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    remove: _containers.RepeatedScalarFieldContainer[str]
+    keep: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, session: _Optional[int] = ..., remove: _Optional[_Iterable[str]] = ..., keep: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class Outcome(_message.Message):
     __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -260,6 +298,7 @@ class Outcome(_message.Message):
         RETURNED: _ClassVar[Outcome.Kind]
         NOT_SHARED: _ClassVar[Outcome.Kind]
         INVALID: _ClassVar[Outcome.Kind]
+        NO_INPUT: _ClassVar[Outcome.Kind]
     DONE: Outcome.Kind
     FAILED: Outcome.Kind
     MAY_RETRY: Outcome.Kind
@@ -268,6 +307,7 @@ class Outcome(_message.Message):
     RETURNED: Outcome.Kind
     NOT_SHARED: Outcome.Kind
     INVALID: Outcome.Kind
+    NO_INPUT: Outcome.Kind
     RUN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -299,3 +339,13 @@ class Report(_message.Message):
     outcomes: _containers.RepeatedCompositeFieldContainer[Outcome]
     missed: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class KeptBlob(_message.Message):
+    __slots__ = ("name", "is_missing", "error")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_MISSING_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    is_missing: bool
+    error: str
+    def __init__(self, name: _Optional[str] = ..., is_missing: bool = ..., error: _Optional[str] = ...) -> None: ...

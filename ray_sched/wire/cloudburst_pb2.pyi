@@ -29,6 +29,7 @@ class CloudburstError(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NO_SUCH_DAG: _ClassVar[CloudburstError]
     NO_RESOURCES: _ClassVar[CloudburstError]
     DAG_ALREADY_EXISTS: _ClassVar[CloudburstError]
+    UNKNOWN_INPUT: _ClassVar[CloudburstError]
 
 class ConsistencyType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -62,6 +63,7 @@ EXECUTION_ERROR: CloudburstError
 NO_SUCH_DAG: CloudburstError
 NO_RESOURCES: CloudburstError
 DAG_ALREADY_EXISTS: CloudburstError
+UNKNOWN_INPUT: CloudburstError
 NORMAL: ConsistencyType
 SINGLE: ConsistencyType
 MULTI: ConsistencyType
@@ -90,7 +92,7 @@ class Function(_message.Message):
     def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class RemoteError(_message.Message):
-    __slots__ = ("cause", "pickled", "traceback", "function", "is_final")
+    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RAISED: _ClassVar[RemoteError.Cause]
@@ -101,6 +103,7 @@ class RemoteError(_message.Message):
         NOT_SHARED: _ClassVar[RemoteError.Cause]
         BAD_ARGUMENTS: _ClassVar[RemoteError.Cause]
         OUT_OF_MEMORY: _ClassVar[RemoteError.Cause]
+        RESULT_LOST: _ClassVar[RemoteError.Cause]
     RAISED: RemoteError.Cause
     EXECUTOR_DIED: RemoteError.Cause
     TIME_LIMIT: RemoteError.Cause
@@ -109,17 +112,36 @@ class RemoteError(_message.Message):
     NOT_SHARED: RemoteError.Cause
     BAD_ARGUMENTS: RemoteError.Cause
     OUT_OF_MEMORY: RemoteError.Cause
+    RESULT_LOST: RemoteError.Cause
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     PICKLED_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    INPUT_ID_FIELD_NUMBER: _ClassVar[int]
+    INPUT_NAME_FIELD_NUMBER: _ClassVar[int]
     cause: RemoteError.Cause
     pickled: bytes
     traceback: str
     function: str
     is_final: bool
-    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ...) -> None: ...
+    input_id: str
+    input_name: str
+    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ...) -> None: ...
+
+class BlobRef(_message.Message):
+    __slots__ = ("name", "size", "machines", "origins", "key")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    MACHINES_FIELD_NUMBER: _ClassVar[int]
+    ORIGINS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    size: int
+    machines: _containers.RepeatedScalarFieldContainer[str]
+    origins: _containers.RepeatedScalarFieldContainer[str]
+    key: str
+    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., machines: _Optional[_Iterable[str]] = ..., origins: _Optional[_Iterable[str]] = ..., key: _Optional[str] = ...) -> None: ...
 
 class Variable(_message.Message):
     __slots__ = ("name", "value")
@@ -130,7 +152,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "items", "joined", "joint")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "items", "joined", "joint", "blob", "input")
     BODY_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +166,8 @@ class Value(_message.Message):
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
+    BLOB_FIELD_NUMBER: _ClassVar[int]
+    INPUT_FIELD_NUMBER: _ClassVar[int]
     body: bytes
     type: SerializerType
     whole: bool
@@ -157,10 +181,19 @@ class Value(_message.Message):
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
     joint: bytes
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ...) -> None: ...
+    blob: BlobRef
+    input: str
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
 
 class Arguments(_message.Message):
-    __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes")
+    __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs")
+    class InputsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     VALUES_FIELD_NUMBER: _ClassVar[int]
     KEYWORDS_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
@@ -168,6 +201,7 @@ class Arguments(_message.Message):
     DEPENDENCIES_FIELD_NUMBER: _ClassVar[int]
     CALLED_WITH_FIELD_NUMBER: _ClassVar[int]
     INDEXES_FIELD_NUMBER: _ClassVar[int]
+    INPUTS_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedCompositeFieldContainer[Value]
     keywords: _containers.RepeatedScalarFieldContainer[str]
     hash: bytes
@@ -175,7 +209,8 @@ class Arguments(_message.Message):
     dependencies: _containers.RepeatedCompositeFieldContainer[_shared_pb2.KeyVersion]
     called_with: _containers.RepeatedScalarFieldContainer[str]
     indexes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ...) -> None: ...
+    inputs: _containers.ScalarMap[str, bytes]
+    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
     __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read", "calls", "function")
@@ -282,7 +317,7 @@ class Dag(_message.Message):
     def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
-    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints")
+    __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints", "inputs")
     class FunctionArgsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -290,6 +325,13 @@ class DagCall(_message.Message):
         key: str
         value: Arguments
         def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Arguments, _Mapping]] = ...) -> None: ...
+    class InputsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     NAME_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_ARGS_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -308,6 +350,7 @@ class DagCall(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     MEANING_FIELD_NUMBER: _ClassVar[int]
     PRINTS_FIELD_NUMBER: _ClassVar[int]
+    INPUTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     function_args: _containers.MessageMap[str, Arguments]
     response_address: str
@@ -326,7 +369,8 @@ class DagCall(_message.Message):
     traceparent: str
     meaning: str
     prints: int
-    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., prints: _Optional[int] = ...) -> None: ...
+    inputs: _containers.ScalarMap[str, bytes]
+    def __init__(self, name: _Optional[str] = ..., function_args: _Optional[_Mapping[str, Arguments]] = ..., response_address: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., output_key: _Optional[str] = ..., client_id: _Optional[str] = ..., continuation: _Optional[_Union[Continuation, _Mapping]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., prints: _Optional[int] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Continuation(_message.Message):
     __slots__ = ("name", "id", "result", "call")

@@ -16,11 +16,14 @@ SCHEDULE: Final = b"ray_sched:schedule"
 UNSCHEDULE: Final = b"ray_sched:unschedule"
 LIST_SCHEDULES: Final = b"ray_sched:list-schedules"
 USES: Final = b"ray_sched:uses"
+LOCATE: Final = b"ray_sched:locate"
+RELEASE: Final = b"ray_sched:release"
 
 # The same, and messages to an executor's port for calls.
 CANCELLATION: Final = b"ray_sched:cancellation"
 CREDIT: Final = b"ray_sched:credit"
 
+BLOB_ORDERS: Final = b"ray_sched:blob-orders"
 RUN: Final = b"ray_sched:run"
 ANSWERS: Final = b"ray_sched:answers"
 

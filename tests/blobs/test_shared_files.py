@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, claim, read, write
+from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, read, write
 
 
 @pytest.mark.parametrize(
@@ -78,15 +78,6 @@ def test_old_spare_files_are_removed_when_nobody_reads_them(monkeypatch: pytest.
     del array
     shared_files.remove_spare()
     assert not [*folder.glob(f"{name}*")]
-
-
-def test_a_claimed_file_stays_when_its_writer_removes_it() -> None:
-    file = write(np.zeros(100_000))
-    assert file
-    taken = claim(file)
-    shared_files.remove(file)
-    assert read(taken).shape == (100_000,)
-    shared_files.remove(taken)
 
 
 def test_no_other_files_can_be_read() -> None:

@@ -23,7 +23,7 @@ from ray_sched.serialization.values import error_in, failure, from_value, to_val
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import ThreadStatus
-from ray_sched.wire.message_types import ANSWERS, CANCELLATION, RUN
+from ray_sched.wire.message_types import ANSWERS, BLOB_ORDERS, CANCELLATION, RUN
 from tests.core.checks import check_calls, check_table
 from tests.dags import dag
 
@@ -66,6 +66,7 @@ class Node:
     def __init__(self, address: Address, functions: tuple[str, ...] = (), kind: str = "cpu") -> None:
         self.status = Status(*address, functions, kind=kind, takes_runs=True)
         self.journal: list[Any] = []
+        self.orders: list[pb.BlobOrders] = []
         self.pid = 1
         self.outcomes = Outcomes(["ingress"], self.journal.append, _sessions.__next__, 0, 0.0)
         self.is_cut = False
@@ -80,6 +81,8 @@ class Node:
             return self.outcomes.on_run(pb.Run.FromString(body), now)
         if message_type == CANCELLATION:
             self.outcomes.on_cancellation(pb.Cancellation.FromString(body))
+        elif message_type == BLOB_ORDERS:
+            self.orders.append(pb.BlobOrders.FromString(body))
         else:
             self.outcomes.on_credit(pb.Credit.FromString(body))
         return []
@@ -88,7 +91,12 @@ class Node:
         ip, tid = self.status.address
         for _, of_session in self.outcomes.take(now):
             status = ThreadStatus(
-                ip=ip, tid=tid, running=True, pid=self.pid, **{"open": len(self.open), **load}
+                ip=ip,
+                tid=tid,
+                running=True,
+                pid=self.pid,
+                origin=f"{ip}:{tid}",
+                **{"open": len(self.open), **load},
             )
             status.MergeFromString(of_session)
             yield status
@@ -150,6 +158,7 @@ class Group:
         while self.dispatcher.send_waiting(self.now):
             pass
         owner.results.callers.flush(self.now)
+        owner.blobs.flush()
         self.journal += map(marshal.dumps, owner.table.records)
         owner.table.records.clear()
         for (_, tid), body, message_type in effects.to_executors:

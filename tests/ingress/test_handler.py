@@ -103,9 +103,9 @@ def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: Ingress) -> None
 def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress: Ingress, loop: Any) -> None:
     address = ingress.node.status.address
     ingress.request(loop("first"))
-    assert not ingress.handler.executors.retire(address)
+    assert not ingress.handler.executors.retire(address, 0.0)
     ingress.finish_all()
-    assert ingress.handler.executors.retire(address)
+    assert ingress.handler.executors.retire(address, 0.0)
     ingress.report()  # sent before it heard that it shall leave
     ingress.request(loop("second"))
     assert ingress.handler.waiting_calls == 1

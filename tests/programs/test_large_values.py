@@ -13,13 +13,13 @@ PROGRAM = """
 import sys, time
 import numpy as np
 import ray_sched
-from ray_sched.blobs import file_transfers
+from ray_sched.blobs.transfers import BlobServer
 
-sent, send = [], file_transfers._send
-file_transfers._send = lambda *args: sent.append(args) or send(*args)
+sent, serve = [], BlobServer._serve
+BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
 client, array = ray_sched.connect(sys.argv[1]), np.random.default_rng().random(1_000_000)
 futures = [client.submit(lambda values, x: values.__iadd__(x), array, x) for x in range(6)]
-assert all((future.result() == array + x).all() and future.file for x, future in enumerate(futures))
+assert all((future.result() == array + x).all() and future.large for x, future in enumerate(futures))
 print(len(sent))
 
 
@@ -36,10 +36,10 @@ SERIES = """
 import glob, sys
 import numpy as np
 import ray_sched
-from ray_sched.blobs import file_transfers
+from ray_sched.blobs.transfers import BlobServer
 
-sent, send = [], file_transfers._send
-file_transfers._send = lambda *args: sent.append(args) or send(*args)
+sent, serve = [], BlobServer._serve
+BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
 client, random = ray_sched.connect(sys.argv[1]), np.random.default_rng().random
 total = client.function(lambda values: values.sum())
 files = client.function(lambda: {*glob.glob("/dev/shm/*/cache-*-" + host + "/*constants*")})

@@ -26,7 +26,7 @@ SMALL_BYTES: Final = 4096
 _ALONE: Final = CONSTANTS | {Future, Shared, CloudburstReference}
 """Arguments that cannot change, or that stand for another value."""
 _DATA: Final = CONSTANTS | {list, tuple, dict, set, frozenset}
-_WITHOUT_STATE: Final = (str, bytes, tuple, frozenset, type, ModuleType, CodeType, enum.Enum)
+_WITHOUT_STATE: Final = (str, bytes, tuple, frozenset, type, ModuleType, CodeType, enum.Enum, Future)
 """Whatever can change within a tuple is an object of its own."""
 
 

@@ -1,16 +1,14 @@
 """The arguments in a call's message.
 
 Small values are in the message. Large ones are in shared memory, if the scheduler is on this machine. A
-future of another call is replaced by its result as soon as that is there. Arguments that have an object in
-common share a pickle: see `aliases.py`.
+future of another call, at any depth, becomes a name: see `inputs.py`. Arguments that have an object in common
+share a pickle: see `aliases.py`.
 """
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
-import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import OwnFile, write
@@ -18,11 +16,11 @@ from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.core.calls.call import Header
-from ray_sched.errors import BadMessageError, ExecutionError, OtherPythonError
+from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization.values import error_in, from_value, to_value
+from ray_sched.runtime import placeholders
+from ray_sched.serialization.values import from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse
 
 Given = cb.Arguments | cb.DagCall
 """The arguments of a function, or of a DAG and its continuations."""
@@ -31,20 +29,35 @@ Given = cb.Arguments | cb.DagCall
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = ("files", "futures", "takes_files")
+    __slots__ = ("files", "futures", "must_wait", "nested", "refusals")
 
     def __init__(self) -> None:
-        self.futures: list[tuple[cb.Value, Future[Any]]] = []
-        """Each with the place of its result in the message."""
-        self.takes_files = False
+        self.futures: dict[str, Future[Any]] = {}
+        """By their names in the message."""
+        self.must_wait = False
+        """Whether the call is sent only when these are done."""
+        self.nested: tuple[str, ...] | set[str] = ()
+        """The names of those that are within pickles."""
+        self.refusals = 0
+        """How often the scheduler did not have one. After the second time, large results are sent, too."""
         self.files: list[OwnFile] = []
         """In shared memory."""
 
     @property
     def size(self) -> int:
-        """The bytes in files, also in those of results."""
-        results = [future.file for _, future in self.futures if isinstance(future.file, OwnFile)]
-        return sum(file.size for file in (*self.files, *results))
+        """The bytes in files."""
+        return sum(file.size for file in self.files)
+
+    def name_of(self, future: Future[Any]) -> str:
+        name = future.id
+        if not name or self.futures.setdefault(name, future) is not future:
+            self.futures[name := f"#{future.number}"] = future
+        return name
+
+    def nested_name_of(self, future: Future[Any]) -> str:
+        self.nested = self.nested if isinstance(self.nested, set) else set()
+        self.nested.add(name := self.name_of(future))
+        return name
 
 
 NO_DEPENDENCIES: Final = ArgumentDependencies()
@@ -60,7 +73,16 @@ def add_arguments(
     """
     if not isinstance(given, (list, tuple)):
         raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
-    needs.takes_files = shares
+    token = placeholders.naming.set(needs.nested_name_of)
+    try:
+        _add_arguments(arguments, what, given, needs, shares, by_name)
+    finally:
+        placeholders.naming.reset(token)
+
+
+def _add_arguments(
+    arguments: cb.Arguments, what: str, given: Any, needs: ArgumentDependencies, shares: bool, by_name: bool
+) -> None:
     joined, small = aliases_in(given)
     first, file = len(arguments.values), ""
     if joined and shares and not all(place in small for place in joined):
@@ -73,7 +95,7 @@ def add_arguments(
             arguments.values.add()
             continue
         if isinstance(argument, Future) and argument.key is None:
-            needs.futures.append((arguments.values.add(), argument))
+            arguments.values.add(input=needs.name_of(argument), whole=True)
             continue
         try:
             obj = argument.reference() if isinstance(argument, Future) else argument
@@ -96,38 +118,6 @@ def add_arguments(
             value.shared = file
         else:
             value.joint = to_value(tuple(given[place] for place in joined), by_name=by_name).body
-
-
-def when_complete(
-    needs: ArgumentDependencies, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
-) -> None:
-    """Put the results of the futures into the message, and then `send` it.
-
-    If one of them has an error, call `fail` with it.
-    """
-    futures = {id(future): future for _, future in needs.futures}
-    unfinished = itertools.count(len(futures) - 1, -1)
-
-    def on_done(_: concurrent.futures.Future[Any]) -> None:
-        if next(unfinished):
-            return
-        try:
-            for place, future in needs.futures:
-                value = parse(cb.Value, future.raw(0))
-                if error_in(value) is not None:
-                    future.result(0)  # raises the function's own error
-                place.CopyFrom(value)
-                place.whole = True
-                if value.shared and not needs.takes_files:
-                    _take_content(place)
-            send()
-        except concurrent.futures.CancelledError:
-            fail(ExecutionError(f"{what} did not run: an argument was cancelled"))
-        except Exception as error:  # a function's error may be no ExecutionError
-            fail(error)
-
-    for future in futures.values():
-        future.add_done_callback(on_done)
 
 
 def arguments_in(given: Given) -> Mapping[str, cb.Arguments]:

@@ -93,6 +93,8 @@ class Batches:
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
         batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.arguments])
+        if call.inputs:
+            batch.inputs.add(ids=call.inputs)
         what = f"call {call.future.what}"
         self._request(
             [batch], call, what, lambda reply: on_reply(next(iter(_refusals(reply).values()), reply))
@@ -126,6 +128,8 @@ class Batches:
             batch = [*group]
             ids, arguments = [call.future.id for call in batch], [call.arguments for call in batch]
             batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
+            if any([call.inputs for call in batch]):
+                batches[-1].inputs.extend([pb.InputIds(ids=call.inputs) for call in batch])
             all_ids += ids
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._request(batches, calls[0], what, partial(self._on_reply, calls, all_ids))

@@ -16,16 +16,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, claim
+from ray_sched.client.calls import inputs
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.arguments import without_files
 from ray_sched.client.calls.batches import Batches
+from ray_sched.client.calls.large_results import LargeResults
 from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.stored_results import StoredResults, may_retry
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.core.calls import original_messages
@@ -40,6 +41,7 @@ from ray_sched.errors import (
     QueueFullError,
     RaySchedError,
     TimedOutError,
+    UnknownInputError,
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice
@@ -73,6 +75,7 @@ class InFlight:
         self.batches = Batches(connection, self._on_refused)
         self.answers = AnswerStream(connection, caller, self.sent, self._resume_all, self._fail_all)
         self.stored = StoredResults(connection, kvs)
+        self.large_results = LargeResults(connection, kvs, caller, self.answers.confirm)
         self._connection = connection
         self._caller = caller
         self._large_values = large_values
@@ -86,6 +89,8 @@ class InFlight:
         future = call.future
         if future not in self.unfinished:
             return
+        if call.dependencies.futures and not self._has_inputs(call):
+            return
         call.sent_at, call.is_accepted = time.monotonic(), False
         self.sent[future.id] = call
         try:
@@ -97,6 +102,24 @@ class InFlight:
         except BaseException:
             self.sent.pop(future.id, None)
             raise
+
+    def _has_inputs(self, call: OpenCall) -> bool:
+        """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
+        needs = call.dependencies
+        found = inputs.split(needs, self.sent, self.large_results)
+        if found is None:
+            call.sent_at = 0.0
+            inputs.when_done(needs, call.future.what, partial(self._resolve, call), partial(self.fail, call))
+            return False
+        call.inputs, results = found
+        call.arguments += results
+        return True
+
+    def _resolve(self, call: OpenCall) -> None:
+        """Send a call whose futures are done, with those results that the scheduler may not have."""
+        call.inputs, results = inputs.resolved(call.dependencies, self.large_results)
+        call.arguments += results
+        self.send(call)
 
     def start(self, call: OpenCall) -> None:
         """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
@@ -169,6 +192,8 @@ class InFlight:
         if not register or call.is_renewed:
             return False
         call.is_renewed = True
+        if call.dependencies.futures:  # they may be renewed, too, and get other ids
+            call.dependencies.must_wait = True
         self.sent.pop(call.future.id, None)
         self.renewals.begin(call.sent_at)
 
@@ -198,6 +223,10 @@ class InFlight:
         except RaySchedError as error:
             if isinstance(error, QueueFullError) and call.waits_for_room:
                 self._send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
+            elif isinstance(error, UnknownInputError) and call.dependencies.futures:
+                call.dependencies.refusals += 1
+                call.dependencies.must_wait = True
+                self._send_later(call, 0.0)
             elif not (isinstance(error, NoSuchDagError) and self._renew(call, is_new=False)):
                 self.fail(call, error)
 
@@ -253,7 +282,7 @@ class InFlight:
     def _resume_all(self) -> None:
         """The scheduler has restarted, or has given up answers: ask it again for the results of all calls."""
         self.batches.send()
-        names = [*self.sent]
+        names = [*self.sent, *self.large_results.held]
         for start in range(0, len(names), MAX_NAMES):
             self._resume(names[start : start + MAX_NAMES])
 
@@ -265,7 +294,7 @@ class InFlight:
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
             if isinstance(reply, RaySchedError) or any(reply[1:]):
-                self._connection.call_later(1.0, partial(self._resume, [*calls]))
+                self._connection.call_later(1.0, partial(self._resume, names))
                 return
             states = parse(pb.CallStates, reply[0]).states
             for name, (call, was_accepted, sent_at) in calls.items():
@@ -279,8 +308,8 @@ class InFlight:
                     self._finish(call, partial(self._kept, name, call))
 
         with contextlib.suppress(NotRunningError):
-            if calls:
-                parts = self._lookup([*calls], True, True)
+            if wanted := [name for name in names if name in calls or name in self.large_results.held]:
+                parts = self._lookup(wanted, True, True)
                 self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", LOOKUP_S, on_reply)
 
     def _send_again(self, call: OpenCall) -> None:
@@ -329,15 +358,12 @@ class InFlight:
         while results:
             id, answer = results[0]
             if (call := sent.get(id)) is None:
+                if answer_forms.is_blob(answer):
+                    self.large_results.release(id)
                 results.popleft()
                 continue
             try:
-                if (
-                    call.held is None
-                    and len(answer) < LARGE_BYTES
-                    and answer_forms.is_result(answer)
-                    and not _may_be_error(answer)
-                ):
+                if call.held is None and answer_forms.is_result(answer) and not _may_be_error(answer):
                     self._finish(call, answer)
                 else:
                     self._on_answer(call, answer)
@@ -360,14 +386,10 @@ class InFlight:
     def _on_answer(self, call: OpenCall, answer: bytes) -> None:
         call.is_accepted = True
         if answer_forms.is_result(answer):
-            if len(answer) >= LARGE_BYTES:  # the next one can come as a file
-                self._large_values.serve()
             self.deliver(call, answer)
-        elif answer_forms.is_in_file(answer):
-            value = parse(cb.Value, answer)
-            value.shared = claim(value.shared)
-            call.future.file = OwnFile(value.shared)
-            self.deliver(call, value.SerializeToString())
+        elif answer_forms.is_blob(answer):
+            id = call.future.id
+            self.deliver(call, self.large_results.held.get(id) or self.large_results.add(id, answer))
         elif answer == answer_forms.RESEND:
             self._large_values.use_messages()
             self.replace_files(call, partial(self._on_not_replaced, call))
@@ -398,10 +420,14 @@ class InFlight:
 
         self.stored.wait_for(key, lambda: self.sent.get(id) is call, deliver)
 
-    def deliver(self, call: OpenCall, result: Result) -> None:
+    def deliver(self, call: OpenCall, result: Result | LargeResult) -> None:
         """End a call with a result, unless that says that it has to be made again."""
         if (held := call.held) is not None:
             held.append(result)
+            return
+        if isinstance(result, LargeResult):
+            end = partial(self._finish, call, result)
+            self.large_results.run_callbacks(end) if call.future.has_callbacks else end()
             return
         with contextlib.suppress(BadMessageError):
             raw = result if isinstance(result, bytes) else payload_of(result)
@@ -421,7 +447,7 @@ class InFlight:
                 return
         self._finish(call, result)
 
-    def _finish(self, call: OpenCall, result: Result | Callable[[], Lattice]) -> None:
+    def _finish(self, call: OpenCall, result: Result | LargeResult | Callable[[], Lattice]) -> None:
         if self.remove(call):
             call.future.set_result(result)
 

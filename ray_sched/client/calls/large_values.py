@@ -1,14 +1,22 @@
-"""How the large arguments and results of a client's calls travel: in files of shared memory, or in
-messages."""
+"""How the large arguments of a client's calls travel: in files of shared memory, or in messages.
+
+Executors on other machines fetch the files from this program. They first ask for the hash of a `sample`, and
+then for that of the `whole` file: their machine may have got the same bytes for another call.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import threading
+import weakref
+from typing import Any, Final
 
-from ray_sched.blobs.file_transfers import FileServer
+from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import shared_folder
+from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
+
+MAX_SAMPLES: Final = 16
 
 
 class LargeValues:
@@ -18,8 +26,10 @@ class LargeValues:
         self.origin = ""
         """Where executors on other machines find the files; empty until there is a large value."""
         self._ip = ""
-        self._server: FileServer | None = None
+        self._server: BlobServer | None = None
         self._lock = threading.Lock()
+        self._sources: dict[str, weakref.ref[Any] | None] = {}
+        """The source objects of the latest files that executors have requested, by the hash of a sample."""
 
     def allow_transfers(self, ip: str) -> None:
         """Executors can connect to this address, and need no encryption."""
@@ -34,8 +44,23 @@ class LargeValues:
     def serve(self) -> None:
         with self._lock, contextlib.suppress(OSError):
             if self._ip and self.in_files and self._server is None:
-                self._server = FileServer(self._ip)
+                verbs = {"sample": self._sample, "whole": lambda name: shared_files.hash_of(_own(name))}
+                self._server = BlobServer(
+                    self._ip, None, lambda name: shared_files.content_of(_own(name)), verbs,
+                    shared_files.remove_spare,  # this machine may have no executor that does it
+                )  # fmt: skip
                 self.origin = self._server.origin
+
+    def _sample(self, name: str) -> str:
+        """Return the hash of a sample, and those of earlier files whose arrays the program no longer has."""
+        sample = shared_files.sample_of(_own(name))
+        in_calls = set(map(id, shared_files.sources.copy().values()))
+        earlier = [each for each in self._sources.items() if each[0] != sample][-MAX_SAMPLES:]
+        self._sources = dict([*earlier, (sample, shared_files.sources.get(name))])
+        gone = [
+            each for each, source in earlier if source and source() is None and id(source) not in in_calls
+        ]
+        return " ".join([sample, *gone])
 
     def use_messages(self) -> None:
         self.in_files, self.origin = False, ""
@@ -44,3 +69,9 @@ class LargeValues:
         self.use_messages()
         if self._server is not None:
             self._server.close()
+
+
+def _own(name: str) -> str:
+    if not shared_files.is_own(name):
+        raise FileNotFoundError(name)
+    return name

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextvars
+from collections.abc import Sequence
 from typing import Any
 
 from ray_sched.client.calls.arguments import NO_DEPENDENCIES, ArgumentDependencies
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.calls.renewal import Register
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
 from ray_sched.kvs.lattices import Lattice
@@ -19,6 +20,8 @@ class OpenCall:
 
     options: Options = DEFAULTS
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
+    inputs: Sequence[str] = ()
+    """The ids of the calls whose results the scheduler adds to its arguments."""
     items: Items | None = None
     """Takes the items of its generator."""
     waits_for_room = True
@@ -31,7 +34,7 @@ class OpenCall:
     """Whether its function or DAG was registered again for it."""
     failures = 0
     """Counted here only for results of original programs: see `stored_results.py`."""
-    held: list[bytes | Lattice] | None = None
+    held: list[bytes | Lattice | LargeResult] | None = None
     """Results that came while the call was being cancelled; None if it is not."""
     printed: dict[str, PrintedLines] | None = None
 

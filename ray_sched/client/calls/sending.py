@@ -16,7 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in, when_complete
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.calls import inputs
+from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
 from ray_sched.client.calls.in_flight import MAX_NAMES, InFlight, not_found
 from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.open_call import OpenCall
@@ -41,7 +43,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.errors import BadMessageError, CallCancelledError, NotRunningError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
-from ray_sched.runtime import nesting, spans
+from ray_sched.runtime import nesting, placeholders, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -50,6 +52,9 @@ from ray_sched.wire.codec import check_name
 CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
 PAUSE_S: Final = 0.05
+FAR_STAY_BYTES: Final = 1 << 20
+"""A program on another machine gets smaller results at once, unless their calls have inputs: to fetch each of
+them would take a round trip."""
 
 
 class Calls:
@@ -65,6 +70,10 @@ class Calls:
         self._caller = "" if is_original else self.program
         self.large_values = LargeValues(not is_original and connection.is_near)
         self._open = InFlight(connection, kvs, self._caller, self.large_values)
+        self.large_results = self._open.large_results
+        self.has_only_ours = False
+        """As `Session.has_only_ours`."""
+        self._is_near = self.large_values.in_files
         self.renewals, self.batches = self._open.renewals, self._open.batches
         self._for_futures = connection.host, self._receive_until, self._cancel, self._is_running
         self._numbers = itertools.count(1)
@@ -226,6 +235,7 @@ class Calls:
             self.large_values.origin,
             prints,
             nesting.depth_of_calls(),
+            LARGE_BYTES if self._is_near else FAR_STAY_BYTES * self.has_only_ours,
         )
         return _header(name, is_dag, None if options is DEFAULTS else options, consistency, function, sender)
 
@@ -233,7 +243,7 @@ class Calls:
         self, call: OpenCall, given: bytes | Given, options: Options, items: Items | None = None, *,
         has_span: bool = False,
     ) -> Future[Any]:  # fmt: skip
-        """Send a call now, or when the futures among its arguments are done."""
+        """Send a call now, or when the futures among its arguments are done: see `inputs.py`."""
         future, unfinished = call.future, self._open.unfinished
         if options is not DEFAULTS:
             call.options = options
@@ -246,14 +256,13 @@ class Calls:
         unfinished[future] = call
         if not self._has_called:
             self._on_first_call()
-        if call.dependencies.futures:
-            when_complete(
-                call.dependencies,
-                future.what,
-                partial(self._send, call, given),
-                partial(self._open.fail, call),
-            )
-            return future
+        if (needs := call.dependencies).futures and not isinstance(given, bytes):
+            is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
+            if options.key is not None or is_continued or not self.has_only_ours:
+                resolve = partial(self._send_resolved, call, given)
+                inputs.when_done(needs, future.what, resolve, partial(self._open.fail, call))
+                return future
+            call.header += _HAS_INPUTS
         try:
             self._send(call, given)
         except BaseException:
@@ -276,6 +285,13 @@ class Calls:
         call.header += _STREAM
         closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
         items.begin(call.future, partial(self._open.fail, call, closed), self.batches.send)
+
+    def _send_resolved(self, call: OpenCall, given: Given) -> None:
+        needs = call.dependencies
+        futures, needs.futures = needs.futures, {}
+        inputs.put_results(given, futures, needs.nested)
+        with placeholders.using(placeholders.reading, lambda name: futures[name].result(0)):  # for a key
+            self._send(call, given)
 
     def _send(self, call: OpenCall, given: bytes | Given) -> None:
         if not isinstance(given, bytes):
@@ -399,6 +415,7 @@ class Calls:
         self.close_streams()
         self._leave(waits_for_room=False)
         self.large_values.close()
+        self.large_results.close()
         if self._open.answers.presence is not None:
             self._open.answers.presence.say_goodbye()
         for call in [*self._open.unfinished.values(), *self._open.sent.values()]:
@@ -408,10 +425,20 @@ class Calls:
         if ends_normally() and not self._connection.is_closed:
             self.before_exit()
             self.close_streams()
-            for call in [*self._open.unfinished.values()]:  # those that wait here for their arguments
-                while not call.sent_at and not call.future.done(PAUSE_S):
-                    pass
+            while self._wait_for_unsent():  # the scheduler may refuse a call, which then waits here
+                pass
+        else:
+            self._leave(waits_for_room=True)
+
+    def _wait_for_unsent(self) -> bool:
+        """Send the calls that wait here for their arguments. Returns whether some do so again."""
+        for call in [*self._open.unfinished.values()]:
+            while not call.sent_at and not call.future.done(PAUSE_S):
+                pass
         self._leave(waits_for_room=True)
+        return not self._connection.is_closed and not all(
+            call.sent_at for call in [*self._open.unfinished.values()]
+        )
 
     def _leave(self, *, waits_for_room: bool) -> None:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""
@@ -443,15 +470,16 @@ class Calls:
 
 
 _STREAM: Final = pb.CallHeader(stream=True).SerializeToString()
+_HAS_INPUTS: Final = pb.CallHeader(stay_bytes=LARGE_BYTES).SerializeToString()
 
 
 @lru_cache(maxsize=1024)
 def _header(
     name: str, is_dag: bool, options: Options | None, consistency: str, function: bytes,
-    sender: tuple[str, str, str, int, int],
+    sender: tuple[str, str, str, int, int, int],
 ) -> bytes:  # fmt: skip
     """Return a serialized `CallHeader`. Further fields can be appended to it."""
-    caller, reply_to, origin, prints, depth = sender
+    caller, reply_to, origin, prints, depth, stay_bytes = sender
     options = options or DEFAULTS
     return pb.CallHeader(
         name=name,
@@ -465,6 +493,7 @@ def _header(
         origin=origin,
         prints=prints,
         depth=depth,
+        stay_bytes=stay_bytes,
     ).SerializeToString()
 
 

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from ray_sched.blobs.shared_memory import NearMark, is_near
+from ray_sched.blobs.shared_memory import is_near
 from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket, take_messages
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED, OK
@@ -86,7 +86,6 @@ class Connection:
         self._context = new_context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
         self._link: Link | None = None
-        self._near: NearMark | None = None
         own_sockets: list[Socket] = []
         try:
             if relay_port:
@@ -103,8 +102,6 @@ class Connection:
             address = self._address = str(own_sockets[0].getsockopt_string(zmq.LAST_ENDPOINT))
             if keys is not None:
                 self._address = keys.address_with_key(address)
-            else:
-                self._near = NearMark(address)
         self._lock = threading.Lock()
         self._ports: dict[int, PortSocket] = {}
         self._has_unsent = False
@@ -149,7 +146,7 @@ class Connection:
     @property
     def is_near(self) -> bool:
         """Whether the scheduler runs on this machine, for this user."""
-        return self._near is not None and is_near(tcp(self._ip, FUNCTION_CALL))
+        return self._link is None and self._keys is None and is_near(tcp(self._ip, FUNCTION_CALL))
 
     # --- sending ---
 
@@ -530,8 +527,6 @@ class Connection:
             if self._link is not None:
                 self._link.close()
             self._context.destroy(0)
-            if self._near is not None:
-                self._near.remove()
             self._readiness.close()
             if self._own_epoll is not None:
                 self._own_epoll.close()

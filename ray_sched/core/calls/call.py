@@ -24,6 +24,8 @@ PAUSE: Final = "pause"
 """Held until its next attempt. The time and the last error follow."""
 ARGUMENTS: Final = "arguments"
 """Held until its client sends arguments that need no files. The deadline follows."""
+INPUTS: Final = "inputs"
+"""Held until the calls whose results it needs have them: see `inputs.py`."""
 STEPS: Final = "steps"
 """Held while the functions of a DAG with branches run, as calls of their own. A serial number and the DAG
 follow."""
@@ -63,6 +65,7 @@ class Header:
         self.options = options = fields.options
         self.name, self.is_dag, self.depth = fields.name, fields.is_dag, fields.depth
         self.priority, self.key, self.kind = options.priority, options.key, options.kind
+        self.retries = options.retries
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.is_step = fields.HasField("step")
         self.is_continued = bool(fields.continuation.name)
@@ -104,11 +107,11 @@ def header_of(raw: bytes) -> Header:
 
 
 class Call:
-    """Only `CallTable` changes the fields up to `events`. Times are seconds of the node's monotonic clock."""
+    """Only `CallTable` changes the fields up to `inputs`. Times are seconds of the node's monotonic clock."""
 
     __slots__ = (  # noqa: RUF023  # in the order of their meaning
         "id", "header", "arguments", "came_at", "state", "detail", "value", "failures", "marks", "events",
-        "turn", "queue", "holds",
+        "inputs", "turn", "queue", "holds", "input_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -131,11 +134,20 @@ class Call:
         """The events of `table.MARKS` that have happened to it."""
         self.events: Any = None
         """Its latest transition: the one before it, the time, the event, and the detail."""
+        self.inputs: tuple[str, ...] = ()
+        """The ids of the calls whose results it needs."""
         self.turn = header.turn or turn
         self.queue: Any = None
         """The queue in which it waits."""
         self.holds = 0
         """How many parts of the Ingress still need it."""
+        self.input_bytes = 0
+        """What its inputs add to each run."""
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it is DONE, or with original executors, which do not report its end."""
+        return self.state == DONE or (self.state == SENT and not self.detail[1])
 
     @property
     def answer(self) -> bytes:

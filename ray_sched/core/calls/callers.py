@@ -131,6 +131,9 @@ class Callers:
         if (stream := self._streams.get(caller)) is not None:
             self._close(stream, now)
 
+    def has_departed(self, caller: str) -> bool:
+        return caller in self._departed
+
     def admit(self, caller: str) -> None:
         """Undo `depart`: the client was only out of reach."""
         self._departed.pop(caller, None)

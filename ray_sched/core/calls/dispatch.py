@@ -17,6 +17,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.queue import CallQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.steps import DagRun
@@ -27,6 +28,7 @@ from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.original_executors import (
     check_arguments,
     check_dag_arguments,
@@ -69,6 +71,7 @@ class Dispatcher:
         table: CallTable,
         executors: ExecutorTable,
         sessions: Sessions,
+        inputs: Inputs,
         effects: Effects,
         policy: Policy,
         rng: Rng,
@@ -87,6 +90,8 @@ class Dispatcher:
         self._table = table
         self._executors = executors
         self._sessions = sessions
+        self._inputs = inputs
+        self._near_data = NearData(self.waiting, executors, inputs.bytes_by_machine)
         self._effects = effects
         self._policy = policy
         self._rng = rng
@@ -121,7 +126,8 @@ class Dispatcher:
 
         Raises RaySchedError if none of them can run, and has then changed nothing. Only a call that `is_new`
         is refused for a lack of executors, and a continuation. A DAG call that is placed `again` was meant
-        for our executors, and waits until they are back. Give it the calls of a DAG one by one.
+        for our executors, and waits until they are back. Give it calls of DAGs, and calls with inputs, one by
+        one.
         """
         call, header = calls[0], calls[0].header
         if header.is_dag:
@@ -131,7 +137,7 @@ class Dispatcher:
             is_for_ours = runs_on_ours(self._executors, plan) or (
                 again and not is_held_by_originals(self._executors, plan)
             )
-            if not (is_for_ours or call.failures) and self._hand_over_dag(plan, call, now):
+            if not (is_for_ours or call.failures or call.inputs) and self._hand_over_dag(plan, call, now):
                 return
             if not plan.is_chain:
                 for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
@@ -145,7 +151,7 @@ class Dispatcher:
             if kind not in self._known_kinds:
                 raise BadMessageError(kinds.unknown(kind, self._known_kinds))
             lane = self.waiting.lanes[kind]
-            queue = lane.ours if header.is_step or call.failures else lane.any
+            queue = lane.ours if header.is_step or call.failures or call.inputs else lane.any
             may_refuse = (
                 is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
             )
@@ -153,6 +159,8 @@ class Dispatcher:
                 self._check_may_wait(header.name, kind, now)
         if not header.depth and (reserve := self._reserves.get(queue.kind)) is not None:
             reserve.note(call.turn, run_us, now)
+        if call.inputs and not header.depth:
+            queue = self._near_data.queue_for(call, queue)
         self.waiting.add(queue, calls, first)
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
@@ -222,7 +230,9 @@ class Dispatcher:
         executors, waiting = self._executors, self.waiting
         executors.look_ahead(now, waiting.count)
         for _ in range(MAX_RUNS_AT_ONCE):
-            if not waiting.count or (found := self._next_with_room()) is None:
+            found: tuple[CallQueue, Call, Executor | None] | None
+            found = self._near_data.next(now) if waiting.near else None
+            if not waiting.count or (found := found or self._next_with_room()) is None:
                 return False
             queue, call, executor = found
             try:
@@ -283,6 +293,8 @@ class Dispatcher:
                 return True
             functions = plan.chain
         run_us, request = self._work_us(functions), self._request_of(call, functions[0], kind)
+        if executor is None and call.inputs:
+            executor = self._near_data.nearest(call, kind)
         executor = executor or self._reserved_for(call, kind, run_us, now)
         executor = executor or self._choice.for_call(
             header, request, kind, queue is self.waiting.lanes[kind].any
@@ -292,7 +304,8 @@ class Dispatcher:
         if not executor.reports:
             self._hand_over_call(queue, call, executor, now)
             return True
-        most = 1 if request.references else self._choice.share_of(executor, run_us, self.waiting.count)
+        is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
+        most = 1 if is_alone else self._choice.share_of(executor, run_us, self.waiting.count)
         calls = self.waiting.take(queue, call, most)
         self._send_runs(calls, functions, executor, now)
         executors.add_runs(executor, run_us, len(calls), now)
@@ -327,6 +340,12 @@ class Dispatcher:
             ids, arguments = [run.call.id for run in runs], [*map(DagRun.arguments_of, runs, calls)]
         else:
             ids, arguments = [call.id for call in calls], [call.arguments for call in calls]
+        if self._inputs.of:
+            wholes = [run.call for run in runs] if header.is_step else calls
+            arguments = [
+                own + self._inputs.serialized(whole, executor.ip, now) if whole.inputs else own
+                for own, whole in zip(arguments, wholes, strict=True)
+            ]
         constant = _run_fields(header, functions, tuple([self.codes.get(name, 0) for name in functions]))
         numbers = self._sessions.send(session, calls, constant, pb.Run(ids=ids, arguments=arguments))
         detail = (executor.address,), session.id, (self._executors.room[executor.kind].sizes,)

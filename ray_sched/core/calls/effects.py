@@ -38,6 +38,8 @@ class Effects:
     writes: list[Write] = field(default_factory=list)
     fallbacks: list[tuple[Destination, bytes]] = field(default_factory=list)
     """Error values to store for calls that may have a result after all (see `kvs/fallback_error.py`)."""
+    removals: list[str] = field(default_factory=list)
+    """Keys to remove from the store."""
     probes: list[Address] = field(default_factory=list)
     """Silent executors. If one greets a new connection, `Sessions.on_alive` follows."""
     closed: list[str] = field(default_factory=list)

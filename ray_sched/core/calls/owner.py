@@ -30,6 +30,7 @@ from ray_sched.core.calls.call import (
     ARGUMENTS,
     DONE,
     HELD,
+    INPUTS,
     PAUSE,
     QUEUED,
     SENT,
@@ -43,6 +44,7 @@ from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.dispatch import Dispatcher
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.handed_over import HandedOver
+from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN, InputError, Inputs
 from ray_sched.core.calls.programs import is_program, program_of
 from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
@@ -66,7 +68,13 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.policies import Policy, Rng
 from ray_sched.core.stats.call_counts import CallCounts
-from ray_sched.errors import BadMessageError, QueueFullError, RaySchedError
+from ray_sched.errors import (
+    BadMessageError,
+    NoResourcesError,
+    QueueFullError,
+    RaySchedError,
+    UnknownInputError,
+)
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -110,7 +118,12 @@ class CallOwner:
         self.sessions = Sessions(config, effects, unix_offset_s)
         self.results = Results(config, table, effects, nonce + 1)
         self.handed_over = HandedOver(table, self.results, effects, config.scheduler.silent_call_timeout_s)
-        self.dispatcher = Dispatcher(config, self, table, executors, self.sessions, effects, policy, rng)
+        self.blobs = self.results.blobs
+        self.sessions.on_ended = self.blobs.on_executor_gone
+        self.inputs = Inputs(table, self.blobs, self.find, self.results.release)
+        self.dispatcher = Dispatcher(
+            config, self, table, executors, self.sessions, self.inputs, effects, policy, rng
+        )
         self.counts = CallCounts()
         self.timers: list[tuple[float, int, Call]] = []
         """A heap of the HELD calls that wait for a time."""
@@ -130,9 +143,19 @@ class CallOwner:
     # --- from clients ---
 
     def submit(
-        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b""
-    ) -> Refusals:
-        """Accept calls with different ids. Those that are in the table are not accepted again."""
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b"",
+        inputs: Sequence[Sequence[str]] = (),
+    ) -> Refusals:  # fmt: skip
+        """Accept calls with different ids. Those that are in the table are not accepted again.
+
+        `inputs` is empty, or has for each call the ids of the calls whose results it needs.
+        """
+        if inputs:
+            return [
+                refusal
+                for id, own, needed in zip(ids, arguments, inputs, strict=True)
+                for refusal in self._submit_with_inputs(header, id, own, tuple(needed), now, turn)
+            ]
         known = self.table.calls
         if not known.keys().isdisjoint(ids):
             new = [position for position, id in enumerate(ids) if id not in known]
@@ -150,11 +173,7 @@ class CallOwner:
             return [(ids[0], error)]
         refusals: Refusals = []
         if (fitting := self._fitting(header, arguments)) < len(ids):
-            waiting = self.dispatcher.waiting
-            full = QueueFullError(
-                f"the queue is full: {waiting.count} calls of {waiting.bytes} bytes wait for executors; try "
-                "again later, or raise scheduler.max_waiting_calls or scheduler.max_waiting_bytes"
-            )
+            full = self._full()
             refusals, ids, arguments = (
                 [(id, full) for id in ids[fitting:]],
                 ids[:fitting],
@@ -176,6 +195,37 @@ class CallOwner:
         self.dispatcher.send_waiting(now)
         return refusals
 
+    def _submit_with_inputs(
+        self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
+    ) -> Refusals:
+        if not inputs or id in self.table.calls:
+            return self.submit(header, [id], [arguments], now, turn)
+        if header.key or header.is_continued or len({*inputs}) < len(inputs):
+            return [
+                (id, BadMessageError("inputs have to differ, and allow neither a key nor a continuation"))
+            ]
+        for name in inputs:
+            if (found := self.find(name)) is None or found.id != name or found.header.is_step:
+                return [(id, UnknownInputError(f"the scheduler does not have the call {name[:100]!r}"))]
+        if not self._fitting(header, [arguments]):
+            return [(id, self._full())]
+        [call] = self.table.add(header, [id], [arguments], now, turn)
+        self.table.set_inputs([call], [inputs], now)
+        self._admit(call, now)
+        return []
+
+    def _full(self) -> QueueFullError:
+        calls, size = self._waiting()
+        return QueueFullError(
+            f"the queue is full: {calls} calls of {size} bytes wait for executors; try again later, or raise "
+            "scheduler.max_waiting_calls or scheduler.max_waiting_bytes"
+        )
+
+    def _waiting(self) -> tuple[int, int]:
+        """Return how many calls count against the limits of the queue, and their bytes."""
+        queued, inputs = self.dispatcher.waiting, self.inputs
+        return queued.count + len(inputs.waiting), queued.bytes + inputs.bytes
+
     def _join(self, header: Header, id: str, now: float) -> bool:
         """Return whether another call has the key. Its result is that of this call, too."""
         holder = self.results.keys.holder(header)
@@ -188,8 +238,8 @@ class CallOwner:
     def _fitting(self, header: Header, arguments: list[bytes]) -> int:
         """Return for how many new calls the queue has room. Nested calls always fit: they block an
         executor."""
-        waiting, limits = self.dispatcher.waiting, self._limits
-        calls, size = limits.max_waiting_calls - waiting.count, limits.max_waiting_bytes - waiting.bytes
+        (calls, size), limits = self._waiting(), self._limits
+        calls, size = limits.max_waiting_calls - calls, limits.max_waiting_bytes - size
         if header.depth or (len(arguments) <= calls and sum(map(len, arguments)) <= size):
             return len(arguments)
         fitting = sum(total <= size for total in itertools.accumulate(map(len, arguments[: max(0, calls)])))
@@ -272,6 +322,25 @@ class CallOwner:
         if call is not None and (session := self._session_of(call)) is not None:
             self.sessions.send_credit(session, call.value, read)
 
+    def locate(self, id: str, unreachable: str, now: float) -> bytes:
+        """Return the reply to a `Locate`."""
+        call = self.table.calls.get(id)
+        if call is None:
+            return failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST)
+        if call.state != DONE or not answer_forms.is_blob(call.answer):
+            return call.answer if call.state == DONE else b""
+        if reason := self.inputs.why_gone(call):
+            return failure(reason, cause=cb.RemoteError.RESULT_LOST)
+        if (blob := self.blobs.of.get(call)) is None or blob.is_lost:
+            self.inputs.make_again(call, now)
+            return b""
+        if unreachable not in (blob.name, blob.key or blob.name) or (blob.key and unreachable == blob.name):
+            return self.blobs.answer(blob)
+        if blob.error and not self.blobs.is_keeping(blob):
+            raise NoResourcesError(f"{NOT_STORED}: {blob.take_error()}")
+        self.blobs.on_unreachable(blob, unreachable == blob.key, now)
+        return b""
+
     def _session_of(self, call: Call) -> ExecutorSession | None:
         return (
             self.sessions.by_address.get(call.detail[0][0]) if call.state == SENT and call.detail[1] else None
@@ -285,9 +354,14 @@ class CallOwner:
         self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
         if lost:
             self._on_lost(lost, ENDED, now)
+        if (state := (status.origin, status.is_departing)) != (session.origin, session.is_departing):
+            session.origin, session.is_departing = state
+            self.blobs.on_executor(session, not session.is_departing, now)
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
+        if status.blobs or status.kept:
+            self.blobs.on_listed(session, status.blobs, status.kept, now)
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self.sessions.send_heartbeat(session)
 
@@ -309,7 +383,7 @@ class CallOwner:
                     self._end(call, *SUCCEEDED, results[call], now)
             else:
                 self.table.transition(calls, END, now, SUCCEEDED, [results[call] for call in calls])
-                self.results.deliver(calls, now)
+                self._deliver(calls, now)
         returned = []
         for outcome in report.outcomes:
             if (call := sent.pop(outcome.run, None)) is None:
@@ -336,8 +410,12 @@ class CallOwner:
         kind, value = outcome.kind, outcome.value
         if kind == pb.Outcome.NOT_SHARED and CANCEL not in call.marks:
             self._ask_for_arguments(call, now)
-        elif kind == pb.Outcome.NOT_SHARED:
+        elif kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT) and CANCEL in call.marks:
             self._return(call, now)
+        elif kind == pb.Outcome.NO_INPUT:
+            had_key = answer_forms.is_blob(value) and bool(answer_forms.blob_in(value).key)
+            if (error := self.inputs.on_missed(call, outcome.error, had_key, now)) is not None:
+                self._fail(call, pb.Outcome.FAILED, *error, now)
         elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
             self._count(call.header, 1)
             stored = (value, outcome.lattice_type, outcome.stored) if outcome.HasField("stored") else value
@@ -369,7 +447,13 @@ class CallOwner:
     # --- time ---
 
     def release_due(self, now: float) -> None:
-        """Go on with the HELD calls whose time has come."""
+        """Go on with the HELD calls whose time has come, or whose inputs have."""
+        inputs, blobs = self.inputs, self.blobs
+        while inputs.due or blobs.settled:
+            inputs.wake(blobs.settled)
+            blobs.settled.clear()
+            if inputs.due and (call := inputs.due.popleft()).state == HELD and call.detail[0] == INPUTS:
+                self._admit(call, now)
         while self.timers and self.timers[0][0] <= now:
             due, _, call = heapq.heappop(self.timers)
             if call.state == HELD and call.detail[:2] == (PAUSE, due):
@@ -424,10 +508,17 @@ class CallOwner:
             self.table.transition([step], FORGET, now)
         self.sessions.restore([call for call in calls if call.state == SENT and call.detail[1]], now)
         self.handed_over.restore([call for call in calls if call.state == SENT and not call.detail[1]], now)
+        for call in calls:
+            if call.state != DONE and call.inputs:
+                self.inputs.take(call)
+            elif call.state == DONE and not call.header.is_step and answer_forms.is_blob(call.answer):
+                self.blobs.add(call, [*filter(None, map(self.table.calls.get, call.inputs))], now)
         self.results.restore([call for call in calls if call.state == DONE and not call.header.is_step], now)
         for call in calls:
             if call.state == QUEUED and call.queue is None:
-                self._place([call], now)
+                self._admit(call, now)
+            elif call.state == HELD and call.detail[0] == INPUTS:
+                self.inputs.due.append(call)
             elif call.state == HELD and call.detail[0] != STEPS:  # for arguments, the client is asked again
                 due = min(call.detail[1], now + 2 * LONGEST_PAUSE_S) if call.detail[0] == PAUSE else now
                 self._hold(call, HOLD, (PAUSE, due, *call.detail[2:]), now)
@@ -436,6 +527,7 @@ class CallOwner:
 
     def on_handed_over(self, call: Call, now: float) -> None:
         self.handed_over.add(call, now)
+        self.inputs.on_over([call], now)
 
     def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None:
         """End a call that is in no queue, and cannot be sent."""
@@ -451,9 +543,33 @@ class CallOwner:
             for call in calls:
                 self.on_unsendable(call, error, now)
 
+    def _admit(self, call: Call, now: float, *, first: bool = False) -> None:
+        """Let a call that is in no queue wait for its inputs, or else for an executor."""
+        whole = self.dag_run_of(call).call if call.header.is_step else call
+        if whole.inputs and whole.state != DONE:
+            verdict = self.inputs.check(call, whole, now)
+            if isinstance(verdict, InputError):
+                self._fail(call, pb.Outcome.FAILED, *verdict, now)
+            if verdict is not True:
+                return
+            if (size := len(whole.arguments) + call.input_bytes) > self._limits.max_message_bytes:
+                hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
+                self.on_unsendable(
+                    call, BadMessageError(f"its arguments and inputs have {size} bytes: {hint}"), now
+                )
+                return
+        if call.state == HELD:
+            self.inputs.forget(call)
+            self.table.transition([call], RELEASE, now)
+        self._place([call], now, first=first)
+
     def _release(self, call: Call, now: float) -> None:
-        self.table.transition([call], RELEASE, now)
-        self._place([call], now, first=True)
+        self._admit(call, now, first=True)
+
+    def _deliver(self, calls: list[Call], now: float) -> None:
+        if self.inputs.is_used:
+            self.inputs.on_over(calls, now)
+        self.results.deliver(calls, now)
 
     def _hold(self, call: Call, event: str, detail: tuple[Any, ...], now: float) -> None:
         self.table.transition([call], event, now, detail)
@@ -498,9 +614,12 @@ class CallOwner:
             return
         self.table.transition([call], END, now, (kind, error), [value])
         if header.is_step:
+            self.inputs.on_over([call], now)
             self._on_step_ended(call, now)
-        else:
-            self.results.deliver([call], now)
+            return
+        if answer_forms.is_blob(call.answer):
+            self.results.add_blob(call, self.inputs.of.get(call, ()), now)
+        self._deliver([call], now)
 
     def _continue(self, call: Call, result: bytes, now: float) -> None:
         """Let a call go on as the DAG of its continuation."""

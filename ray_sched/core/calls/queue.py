@@ -7,7 +7,7 @@
 
 Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
 which only ours take from a queue. If both can go on, the one with the deepest call is next, then the one with
-the oldest (`dispatch.py`).
+the oldest (`dispatch.py`). Calls with large inputs wait in a further queue for the machine that has them.
 """
 
 from __future__ import annotations
@@ -98,14 +98,14 @@ class CallQueue:
         turns = priorities[header.priority]
         functions = turns[call.turn]
         calls = functions[header.name]
-        taken, size, call.queue = [call], len(call.arguments), None
+        taken, size, call.queue = [call], len(call.arguments) + call.input_bytes, None
         while calls and (
             not calls[0].queue or (len(taken) < most and size < MAX_TAKEN_BYTES and calls[0].header is header)
         ):
             if (following := calls.popleft()).queue:
                 following.queue = None
                 taken.append(following)
-                size += len(following.arguments)
+                size += len(following.arguments) + following.input_bytes
         self._taken += is_turn
         if not calls:
             del functions[header.name]
@@ -145,6 +145,8 @@ class WaitingCalls:
 
     def __init__(self) -> None:
         self.lanes = _Lanes()
+        self.near: dict[tuple[str, str], CallQueue] = {}
+        """By kind and machine."""
         self.count = 0
         self.number: dict[tuple[bool, str, str], int] = {}
         """The same by `is_dag`, name and kind."""
@@ -157,7 +159,7 @@ class WaitingCalls:
 
     @property
     def queues(self) -> list[CallQueue]:
-        return [queue for lane in self.lanes.values() for queue in lane]
+        return [*(queue for lane in self.lanes.values() for queue in lane), *self.near.values()]
 
     def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
         """Add calls of one client with one header; `first`: before the others of their function."""

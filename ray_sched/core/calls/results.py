@@ -1,7 +1,8 @@
 """What becomes of a call that is DONE: who gets its answer, what is stored, and when it leaves the table.
 
 A call stays while anything holds it: a client that has not confirmed the answer, a write to the store, its
-key, or the DAG of which it is a step. So its result is always in the table or in the store.
+key, the DAG of which it is a step, a call that needs its result, or the future of a large result. So its
+result is always in the table, in the store, or where `blobs.py` says.
 
 | the call has | its result is stored at | the caller is answered |
 | --- | --- | --- |
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.calls.blobs import Blobs, HeldFutures
 from ray_sched.core.calls.call import DONE, SENT, Call, Header
 from ray_sched.core.calls.callers import Callers, Recipient
 from ray_sched.core.calls.destination import ONCE, RESULTS
@@ -43,6 +45,8 @@ class Results:
         self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
         self.callers = Callers(effects, self.release, config.scheduler.max_waiting_bytes, first_stream)
         self.keys = CallKeys()
+        self.blobs = Blobs(table, effects, config.scheduler.executor_timeout_s)
+        self.futures = HeldFutures()
         self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
         """Further clients that wait for a call, each with its own name for it. They ask again after a
         restart."""
@@ -65,6 +69,17 @@ class Results:
             self._answer(header, calls, [call.answer for call in calls], now)
         self.release(calls, now)
 
+    def add_blob(self, call: Call, inputs: Sequence[Call], now: float) -> None:
+        """A call has ended with a large result. `deliver` follows."""
+        self.blobs.add(call, inputs, now)
+        if not self.callers.has_departed(call.header.caller):
+            self.futures.add(call.header.caller, call, now)
+
+    def depart(self, caller: str, now: float) -> None:
+        """A client has ended."""
+        self.callers.depart(caller, now)
+        self.release(self.futures.depart(caller), now)
+
     def refuse(self, header: Header, error: bytes) -> None:
         """Store the error of a call that was not accepted, and whose caller gets no reply."""
         self._effects.writes.append(Write(header.to.key, 0, error, False, None, _writer(header)))
@@ -82,6 +97,8 @@ class Results:
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
         """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
         is_own = resumes and to[0] == call.header.caller and name == call.id
+        if is_own and call in self.blobs.of:
+            self.futures.add(to[0], call, now)
         if call.state == DONE and call not in self._unwritten:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])
         elif call.state == SENT and not call.detail[1]:
@@ -115,12 +132,14 @@ class Results:
             call.holds -= 1
             if not call.holds and (call.state == DONE or (call.state == SENT and not call.detail[1])):
                 unused.append(call)
-        if unused:
+        if unused and (unused := self.blobs.free(unused)):
             self._table.transition(unused, FORGET, now)
 
     def expire(self, now: float) -> None:
         self.callers.expire(now)
         self.release(self.keys.expire(now), now)
+        self.release(self.futures.expire(now), now)
+        self.blobs.tick(now)
         for held in self._restored, self._unconfirmed:
             while held and held[0][0] <= now:
                 self.release(held.popleft()[1], now)
@@ -195,4 +214,4 @@ def _for_others(call: Call) -> bytes:
     if type(call.value) is not bytes and not call.value[1] and call.value[2]:
         copy: bytes = call.value[2]
         return copy
-    return NOT_KEPT if answer_forms.is_in_file(call.answer) else call.answer
+    return NOT_KEPT if answer_forms.is_blob(call.answer) else call.answer

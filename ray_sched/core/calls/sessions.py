@@ -16,7 +16,7 @@ without Python, is a sign of life, too: for `scheduler.silent_call_timeout_s` at
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from ray_sched.config import Config
@@ -58,6 +58,7 @@ class ExecutorSession:
         """The same, of those that the executor has received."""
         self.reports = Incoming()
         self.confirmed = 0
+        self.origin, self.is_departing = "", False
         self.pid = self.oldest_report = 0
         """As in its latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
@@ -72,6 +73,7 @@ class Sessions:
 
     def __init__(self, config: Config, effects: Effects, unix_offset_s: float) -> None:
         self.by_address: dict[Address, ExecutorSession] = {}
+        self.on_ended: Callable[[ExecutorSession, float], None] = lambda session, now: None
         self._timeout_s = config.scheduler.executor_timeout_s
         self._silent_s = max(config.scheduler.silent_call_timeout_s, self._timeout_s)
         self._effects = effects
@@ -90,7 +92,9 @@ class Sessions:
         """Return the sender's session, and the calls of another one that it replaces."""
         session, lost = self.by_address.get(address), []
         if session is None or session.id != status.session:
-            lost = [] if session is None else [*session.calls.values()]
+            if session is not None:
+                lost = [*session.calls.values()]
+                self.on_ended(session, now)
             session = self._begin(address, status.session, now)
         if session.pid != (pid := status.pid):
             session.pid = pid
@@ -127,6 +131,7 @@ class Sessions:
             is_silent = now - session.alive_at > self._timeout_s or now - session.reported_at > self._silent_s
             if now >= session.gone_at or is_silent:
                 del self.by_address[session.address]
+                self.on_ended(session, now)
                 yield session.address, [*session.calls.values()], ENDED if now >= session.gone_at else SILENT
                 continue
             if (

@@ -48,7 +48,8 @@ class DagRun:
 
     def read_arguments(self) -> None:
         self._header = self.call.header
-        self._given = parse(cb.DagCall, self.call.arguments).function_args
+        call = parse(cb.DagCall, self.call.arguments)
+        self._given, self._inputs = call.function_args, cb.Arguments(inputs=call.inputs).SerializeToString()
 
     def add(self, step: Call) -> None:
         self.steps[step.id] = step
@@ -119,7 +120,7 @@ class DagRun:
         """Return a step's `Arguments`. Serialized messages that follow each other are read as one."""
         _, position, source = position_of(step)
         name, inputs = self.plan.names[position], self.plan.preceding[position]
-        own = self._given[name].SerializeToString() if name in self._given else b""
+        own = self._given[name].SerializeToString() + self._inputs if name in self._given else b""
         return b"".join(
             [own, *[self._results[each].answer for each in inputs if source in (each, ALL_INPUTS)]]
         )

@@ -13,10 +13,12 @@ from operator import attrgetter
 from typing import Any, Final
 
 from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT, Call, CallerId, Header, header_of
+from ray_sched.wire.answer_forms import is_blob
 
 SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
 HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
 GIVE_UP: Final = "give up"
+REMAKE: Final = "remake"
 FORGET: Final = "forget"
 FORGOTTEN: Final = "forgotten"
 
@@ -33,14 +35,16 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     GIVE_UP: {SENT: SENT},  # on original executors: an error is stored, unless there is a result
     END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
     STORE: {DONE: DONE},  # the store has the result; with a key, only the store
+    REMAKE: {DONE: HELD},  # its large result is lost; this counts as a failed attempt
     FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
 }
 """By event: the states in which it may happen, and the state that follows."""
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
 WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
+"""Except for a call that may have to make its large result again."""
 
-ADD, REWRITE, RESTORE = "add", "rewrite", "restore"
+ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
 """The other kinds of records."""
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
@@ -68,6 +72,11 @@ class CallTable:
         self.records.append((ADD, ids, now, header.raw, arguments))
         return calls
 
+    def set_inputs(self, calls: Sequence[Call], inputs: list[tuple[str, ...]], now: float) -> None:
+        for call, ids in zip(calls, inputs, strict=True):
+            call.inputs = ids
+        self.records.append((NEEDS, [call.id for call in calls], now, None, inputs))
+
     def transition(
         self, calls: Sequence[Call], event: str, now: float, detail: Any = None, values: Any = None
     ) -> None:
@@ -90,11 +99,11 @@ class CallTable:
                 call.marks += (event,)
                 call.events = call.events, now, event, detail
         else:
-            is_retry, needs_arguments = event == RETRY, event not in WITHOUT_ARGUMENTS
+            is_retry, needs_arguments = event in (RETRY, REMAKE), event not in WITHOUT_ARGUMENTS
             for call, value in zip(calls, values or repeat(None), strict=False):
                 call.detail, call.value, call.events = detail, value, (call.events, now, event, detail)
                 call.failures += is_retry
-                if not needs_arguments:
+                if not needs_arguments and not (call.header.retries and _has_blob(call)):
                     call.arguments = b""
             if event == END and calls and not calls[0].header.is_step:
                 self.ended += len(calls)
@@ -125,12 +134,16 @@ class CallTable:
                     for c in calls
                 ]
                 yield RESTORE, [call.id for call in calls], 0.0, header.raw, rows
+        if calls := [call for call in self.calls.values() if call.inputs]:
+            yield NEEDS, [call.id for call in calls], 0.0, None, [call.inputs for call in calls]
 
     def restore(self, records: Iterable[Record]) -> None:
         """Repeat the records of an earlier process."""
         for event, ids, at, detail, values in records:
             if event == ADD:
                 self.add(header_of(detail), ids, values, at)
+            elif event == NEEDS:
+                self.set_inputs([self.calls[id] for id in ids], values, at)
             elif event == REWRITE:
                 self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
             elif event == RESTORE:
@@ -142,3 +155,7 @@ class CallTable:
             else:
                 self.transition([self.calls[id] for id in ids], event, at, detail, values)
             self.records.clear()
+
+
+def _has_blob(call: Call) -> bool:
+    return call.state == DONE and call.value is not None and is_blob(call.answer)

@@ -72,6 +72,8 @@ class RunRequest:
     on_credit: Callable[[int], None] | None = None
     files: Mapping[str, Any] = MappingProxyType({})
     """In a chain: the opened files of its arguments, by name."""
+    inputs: Mapping[str, Callable[[], Any]] = MappingProxyType({})
+    """The same for the results of other calls, by id."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(
@@ -101,6 +103,11 @@ class RunRequest:
             return parse(cb.Arguments, self._arguments)
         self._dag_call = self._dag_call or parse(cb.DagCall, self._arguments)
         return self._dag_call.function_args[self.function]
+
+    def dag_inputs(self) -> Mapping[str, bytes]:
+        """Return `DagCall.inputs` of a chain, after `arguments`."""
+        assert self._dag_call is not None
+        return self._dag_call.inputs
 
     def all_arguments(self) -> list[cb.Arguments]:
         """Return the same for all functions of a chain."""

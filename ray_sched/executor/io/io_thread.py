@@ -81,7 +81,7 @@ class IoThread:
                 parts.reports.tick(now)
                 if now >= next_report:
                     next_report = now + constants.status_period_s
-                    parts.reports.period(now)
+                    parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()
                     parts.cache.remove_constants()

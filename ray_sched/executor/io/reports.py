@@ -11,10 +11,11 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.calls.blobs import blob_prefix
 from ray_sched.core.calls.sessions import NUMBERS_PER_S
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.management import ManagementReports
@@ -64,6 +65,8 @@ class Reports:
         self.functions: tuple[str, ...] = ()
         """The pinned functions."""
         self.running = True
+        self.origin, self.is_departing = "", False
+        self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
         self._process = random.SystemRandom().getrandbits(64) if replaces_process else 0
         self._config = config
@@ -130,6 +133,10 @@ class Reports:
                     self._send_status(0.0)
             elif message_type == message_types.CANCELLATION:
                 self.outcomes.on_cancellation(parse(pb.Cancellation, body))
+            elif message_type == message_types.BLOB_ORDERS:
+                orders = parse(pb.BlobOrders, body)
+                if any(each.session == orders.session for each in self.outcomes.schedulers):
+                    self.on_blob_orders(orders)
             elif message_type == message_types.CREDIT:
                 self.outcomes.on_credit(parse(pb.Credit, body))
             else:
@@ -184,14 +191,18 @@ class Reports:
             self._is_stopped = True
             self._send_status(0.0)
 
-    def period(self, now: float) -> None:
-        """Send the utilization and the statistics of the last period."""
+    def kept(self, kept: pb.KeptBlob) -> None:
+        with self._lock:
+            self._send_status(0.0, kept=[kept])
+
+    def period(self, now: float, blobs: Sequence[str] = ()) -> None:
+        """Send the utilization and the statistics of the last period, and the names of blobs."""
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
             if not self._journal.is_complete and not self._closed:  # the disk may have room again
                 self._save(None)
-            self._send_status(self.last_utilization)
+            self._send_status(self.last_utilization, blobs)
             if self.has_mgmt:
                 running = self.running and not self._is_stopped
                 status, statistics = self._for_mgmt.take(self.functions, self.last_utilization, running, now)
@@ -239,11 +250,21 @@ class Reports:
                 self._mgmt.close(linger_ms)
                 self._context.term()
 
-    def _send_status(self, utilization: float) -> None:
+    def _send_status(
+        self, utilization: float, blobs: Sequence[str] = (), kept: Sequence[pb.KeptBlob] = ()
+    ) -> None:
         # Usually only the load is new. This has to be fast: the executor is idle until its scheduler knows
         # it.
         running = self.running and not self._is_stopped
-        state = self.functions, utilization, running, self.wants_receipt, self.last_utilization
+        state = (
+            self.functions,
+            utilization,
+            running,
+            self.wants_receipt,
+            self.last_utilization,
+            self.origin,
+            self.is_departing,
+        )
         if state != self._state:
             self._state = state
             self._serialized_state = internal.ThreadStatus(
@@ -259,13 +280,22 @@ class Reports:
                 pid=os.getpid(),
                 wants_receipt=self.wants_receipt,
                 busy=self.last_utilization,
+                origin=self.origin,
+                is_departing=self.is_departing,
             ).SerializeToString()
         load = internal.ThreadStatus()
         self._load.fill(load, self.open_runs, now := time.monotonic())
         message = self._serialized_state + load.SerializeToString()
         self._unsent_bytes = 0
         for address, of_session in self.outcomes.take(now):
-            self._push(address, message + of_session)
+            of_blobs = b""
+            if blobs or kept:
+                prefix = blob_prefix(address)
+                of_blobs = internal.ThreadStatus(
+                    blobs=[name for name in blobs if name.startswith(prefix)],
+                    kept=[each for each in kept if each.name.startswith(prefix)],
+                ).SerializeToString()
+            self._push(address, message + of_session + of_blobs)
 
     def _save(self, record: Record | None) -> None:
         """Add a record to the journal; None: write it anew."""

@@ -218,6 +218,11 @@ def _limits(root: str) -> Iterator[tuple[ControlGroup, int, str, str, tuple[str,
                     yield group[:depth], limit, f"{folder}/{used}", f"{folder}/memory.stat", cached
 
 
+def usable_memory() -> int:
+    """Return the bytes of the machine, or the lowest limit of this process's control groups."""
+    return min([1024 * _table("/proc/meminfo")["MemTotal"], *(limit for _, limit, *_ in _limits("/"))])
+
+
 def _kernel_kills() -> int:
     """Return how many processes the kernel has killed because memory ran out."""
     return _table("/proc/vmstat").get("oom_kill", 0)

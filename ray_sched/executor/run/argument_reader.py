@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
-from ray_sched.blobs import file_transfers, shared_files
+from ray_sched.blobs import shared_files
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import CANCELLED
-from ray_sched.errors import ExecutionError
+from ray_sched.errors import ExecutionError, KvsError, TimedOutError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.run.calling import Failed, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.executor.state.lattice_values import clock_of, revealed
+from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
+from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
-from ray_sched.serialization.values import as_error, from_value
+from ray_sched.serialization.values import as_error, from_content, from_value, loads
+from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _MAY_REFER: Final = repeat((CloudburstReference, list))
@@ -34,6 +37,13 @@ Prepared = tuple[list[Any], Sequence[str]] | Failed
 
 class NotSharedError(Exception):
     """An argument is in shared memory of another machine."""
+
+
+class NoInputError(Exception):
+    """The large result of the call with this id is not where `answer` says."""
+
+    def __init__(self, id: str, answer: bytes) -> None:
+        self.id, self.answer = id, answer
 
 
 class KeysMissingError(Exception):
@@ -50,11 +60,13 @@ class ArgumentReader:
     def __init__(
         self,
         cache: ValueCache,
+        blobs: MachineBlobs,
         functions: Functions,
         missing_keys: MissingKeys,
         unlocked: AbstractContextManager[object],
     ) -> None:
         self._cache = cache
+        self._blobs = blobs
         self._functions = functions
         self._missing_keys = missing_keys
         self._unlocked = unlocked
@@ -96,7 +108,11 @@ class ArgumentReader:
                 if request.header.is_dag and request.header.fields.has_files and not request.position:
                     self._check_files(request)
                 values = message.values[:]
-                arguments = self._objects(values, request)
+                inputs = request.dag_inputs() if request.header.is_dag else message.inputs
+                if inputs:
+                    arguments = self._with_inputs(values, request, inputs)
+                else:
+                    arguments = self._objects(values, request)
             keywords: Sequence[str] = message.keywords or ()
             if indexes := message.indexes:
                 keywords = message.called_with
@@ -109,12 +125,57 @@ class ArgumentReader:
             return Failed(error)
         return arguments, keywords
 
+    def _with_inputs(
+        self, values: Sequence[cb.Value], request: RunRequest, inputs: Mapping[str, bytes]
+    ) -> list[Any]:
+        """Return the arguments with the results of other calls in the places of their futures."""
+        if request.header.is_dag and not request.position:  # so that none is missing after a function has run
+            request.inputs = {id: self._input(request, id, answer) for id, answer in inputs.items()}
+        results: dict[str, Any] = {}
+        errors: list[BaseException] = []
+
+        def result_of(id: str) -> Any:
+            try:
+                if id not in results:
+                    results[id] = (request.inputs.get(id) or self._input(request, id, inputs[id]))()
+            except BaseException as error:
+                errors.append(error)
+                raise
+            return results[id]
+
+        try:
+            with placeholders.using(placeholders.reading, result_of):
+                return self._objects(values, request)
+        except BaseException as error:  # unpickling has wrapped it
+            raise (errors or [error])[0] from None
+
+    def _input(self, request: RunRequest, id: str, answer: bytes) -> Callable[[], Any]:
+        """Fetch the result of another call. Return a function that unpickles it."""
+        if answer_forms.is_result(answer):
+            return partial(loads, answer)
+        if answer_forms.is_blob(answer):
+            try:
+                content = self._blobs.open(answer_forms.blob_in(answer))
+            except OSError as error:
+                raise NoInputError(id, b"" if isinstance(error, TimedOutError) else answer) from error
+            self._files.append(content)
+            return partial(from_content, content)
+        key, is_there = answer_forms.at_key(answer)
+        if (lattice := self._cache.get_many({key: False})[key]) is None:
+            if is_there:
+                raise KvsError(f"the result of call {id}, which this call needs, has expired")
+            self._missing_keys.check(request, [key])
+            raise KeysMissingError([key])
+        return partial(_unless_error, key, partial(revealed, lattice, True, False))
+
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
         joined: dict[int, Any] = {}
         for value in values:
             if joined and len(objects) in joined:
                 objects.append(joined.pop(len(objects)))
+            elif value.input:
+                objects.append(placeholders.result_of(value.input))
             elif value.shared or value.joint:
                 obj = self._file(value, request) if value.shared else from_value(cb.Value(body=value.joint))
                 if value.joined:
@@ -144,8 +205,10 @@ class ArgumentReader:
         with contextlib.suppress(FileNotFoundError):
             return shared_files.content_of(name)
         try:
-            with file_transfers.hashes_of(origin, name) as (sample, unused, whole):
-                return self._cache.constant(sample, partial(file_transfers.get, origin, name), whole, unused)
+            ask = partial(self._blobs.fetcher.ask, origin)
+            sample, *unused = ask("sample", name).split()
+            copy = partial(self._blobs.copy, origin, name)
+            return self._cache.constant(sample, copy, partial(ask, "whole", name), unused)
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 
@@ -195,10 +258,13 @@ class ArgumentReader:
             value = revealed(lattice, reference.deserialize, is_original)
             if reference.deserialize:
                 self._cache.keep(key, lattice, value)
-        error = as_error(value)
-        if error is not None:
-            raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
-        return value
+        return _unless_error(key, lambda: value)
+
+
+def _unless_error(key: str, load: Callable[[], Any]) -> Any:
+    if (error := as_error(value := load())) is not None:
+        raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
+    return value
 
 
 def references_in(arguments: Sequence[Any], in_lists: bool) -> list[CloudburstReference]:

@@ -6,13 +6,15 @@ attempt, and the Ingress counts the attempts.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.blobs import file_transfers, shared_files, shared_memory
+from ray_sched.blobs import shared_files
+from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
@@ -22,7 +24,7 @@ from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.run.argument_reader import NotSharedError
+from ray_sched.executor.run.argument_reader import NoInputError, NotSharedError
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.calling import (
     BadArgumentsError,
@@ -35,6 +37,7 @@ from ray_sched.executor.run.calling import (
     unwrapped,
     within_limit,
 )
+from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import Lattice, MultiCausal
 from ray_sched.kvs.objects import set_lattice
 from ray_sched.observe.logs import fields
@@ -49,6 +52,7 @@ from ray_sched.serialization.values import (
     to_json_value,
     to_value,
 )
+from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -56,8 +60,6 @@ logger = logging.getLogger(__name__)
 
 MAX_KEPT_BYTES: Final = 2**24
 """Larger results of long calls are not kept."""
-UNTAKEN_S: Final = 600.0
-"""After this time, a result in shared memory that no caller has taken over is removed."""
 MAX_ERROR_TEXT: Final = 1000
 NO_ERROR: Final = "", ""
 
@@ -70,6 +72,7 @@ class Endings:
         functions: Functions,
         reports: Reports,
         originals: OriginalAnswers,
+        blobs: MachineBlobs,
         prints: Prints,
         history: History,
         unlocked: AbstractContextManager[object],
@@ -83,8 +86,7 @@ class Endings:
         self._prints = prints
         self._history = history
         self._unlocked = unlocked
-        self._files: dict[str, float] = {}
-        """Results in shared memory, and when they were written."""
+        self._blobs = blobs
 
     def end(self, request: RunRequest, result: Any, run_s: float, call_s: float) -> bool:
         """End a run with a result or a `Failed`. `call_s` is the time of its whole chain.
@@ -122,11 +124,6 @@ class Endings:
         if self._reports.has_mgmt:
             self._reports.function_ran(request.function, run_s)
 
-    def remove_untaken(self, now: float) -> None:
-        while self._files and now - self._files[name := next(iter(self._files))] > UNTAKEN_S:
-            del self._files[name]
-            shared_files.remove(name)
-
     # --- results ---
 
     def _outcome(self, request: RunRequest, result: Any, is_long: bool) -> bytes | pb.Outcome:
@@ -145,7 +142,7 @@ class Endings:
             within_limit(value)
         if header.is_for_caller:
             if not is_long or request.items is not None or max(size, len(value)) > MAX_KEPT_BYTES:
-                return value
+                return pb.Outcome(value=value) if size else value
             with self._unlocked:
                 copy = value if header.as_json else pickled(dumps, result)
             return pb.Outcome(value=value, stored=b"" if copy == value else copy)
@@ -156,20 +153,18 @@ class Endings:
         return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
 
     def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, int]:
-        """Return a `Value`, and the size of its file: a large one goes to the caller's shared memory."""
+        """Return a `Value`, and the size of its blob if the result stays on this machine."""
         header = request.header
         if header.as_json:
             return to_json_value(result).SerializeToString(), 0
         by_name = header.is_for_caller and is_private(request.function)
-        if header.is_for_caller and may_be_large(result):
-            is_near, origin = shared_memory.is_near(header.reply_to), header.fields.origin
-            if is_near or origin:
-                value = pickled(partial(to_value, shares=True, by_name=by_name), result)
-                size = shared_files.size(value.shared) if value.shared else 0
-                if is_near and size:
-                    self._files[value.shared] = time.monotonic()
-                if is_near or not size or _move_to(origin, value):
-                    return value.SerializeToString(deterministic=True), size
+        if header.is_for_caller and (least := header.fields.stay_bytes) and may_be_large(result):
+            parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
+            if shared_files.size_of(parts) >= least:
+                owner = request.owner
+                with contextlib.suppress(OSError):  # memory and disk are full
+                    blob = self._blobs.add(blob_name(owner.address, owner.session, request.number), parts)
+                    return answer_forms.of_blob(blob), blob.size
         return pickled(partial(dumps, by_name=by_name), result), 0
 
     def _lattice(self, request: RunRequest, result: Any, value: bytes) -> Lattice | None:
@@ -211,6 +206,9 @@ class Endings:
             kind, text = pb.Outcome.NOT_SHARED, "has arguments on another machine"
             self._history.request(request, "{} {}", text)
             value = failure(text)
+        elif isinstance(error, NoInputError):
+            self._history.request(request, "{} cannot fetch the result of {}", error.id)
+            return pb.Outcome(kind=pb.Outcome.NO_INPUT, value=error.answer, error=error.id), NO_ERROR
         elif isinstance(error, StoppedError):
             self._history.request(request, "{} {}", text := str(error))
             is_cancelled = error.cause == cb.RemoteError.CANCELLED
@@ -255,15 +253,3 @@ def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
     allowed = request.header.options.retry_on
     classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
     return pb.Outcome.MAY_RETRY if not allowed or not classes.isdisjoint(allowed) else pb.Outcome.FAILED
-
-
-def _move_to(origin: str, value: cb.Value) -> bool:
-    """Move a value's file to its caller's machine. Returns False if that fails."""
-    name = value.shared
-    try:
-        value.shared = file_transfers.put(origin, name)
-    except (OSError, ValueError):
-        return False
-    finally:
-        shared_files.remove(name)
-    return True

@@ -133,7 +133,6 @@ class RunThread:
                     self._next_tick = now + TICK_S
                     self._handle(Tick())
                     self._parts.original_answers.retry()
-                    self._parts.endings.remove_untaken(now)
                 while (work := self._next_work()) is not None:
                     if isinstance(work, Leave) and self._has_new_events():
                         continue
@@ -234,6 +233,7 @@ class RunThread:
                     self._parts.functions.unpin(name)
                 self._reports.functions = pinned
                 self._reports.running = not self._queue.departing
+                self._reports.is_departing = self._queue.departing
                 self._reports.status()
             case Fail():
                 self.counts["expired"] += 1
@@ -379,5 +379,7 @@ class RunThread:
             self._reports.has_unconfirmed and time.monotonic() < until and not self._parts.stopping.is_set()
         ):
             self._receive(time.monotonic() + TICK_S / 10)
+        with self._parts.unlocked:  # the Ingress has said with its receipt which results it still needs
+            self._parts.blobs.wait_until_kept()
         self._reports.departed()
         self._on_departed()

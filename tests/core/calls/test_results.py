@@ -82,7 +82,9 @@ def test_other_programs_get_the_copy_that_the_executor_has_made_for_them(group: 
 
 
 def test_other_programs_get_no_result_that_is_in_a_file_of_the_caller(group: Group) -> None:
-    group.nodes[0].outcomes.succeed(*group.call(id="1"), cb.Value(shared="file").SerializeToString())
+    group.nodes[0].outcomes.succeed(
+        *group.call(id="1"), cb.Value(blob={"name": "a", "machines": ["10.0.0.1"]}).SerializeToString()
+    )
     group.report(0)
     watch(group, "other")
     assert "no copy is kept" in group.error("other")

@@ -1,0 +1,216 @@
+"""Copies blobs, which are files as in `shared_files`, from machine to machine, past the Ingress.
+
+Executors serve the large results of their machine, and programs serve their large arguments. Whoever needs a
+blob fetches it from an *origin*: "ADDRESS TOKEN". With keys, ZeroMQ encrypts the connection.
+
+A request is one frame. Each reply is one or more messages; a single empty one means "not here".
+
+| request | reply |
+| --- | --- |
+| `TOKEN get NAME START` | the blob's size, and then `RANGE_BYTES` from `START` on, in chunks |
+| `TOKEN VERB NAME` | a text: the server's owner chooses the verbs |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+import zmq
+
+from ray_sched.blobs import shared_files
+from ray_sched.errors import BadMessageError
+from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.ports import FROM_EXECUTORS
+from ray_sched.wire.readiness import Socket
+from ray_sched.wire.sockets import LITERAL_ADDRESS, new_context
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES: Final = 1 << 22
+RANGE_BYTES: Final = 1 << 26
+"""For one request. A function in the server's process makes each step of its thread wait for the GIL."""
+CONNECT_S: Final = 3.0
+SILENT_S: Final = 60.0
+LOOK_MS: Final = 200
+"""Time between two looks whether the connection is still there."""
+MAX_REQUEST_BYTES: Final = 1000
+MAX_IDLE: Final = 32
+"""Connections that stay open for the next transfer."""
+
+Write = Callable[[memoryview, int, int], None]
+"""Takes a chunk, its position, and the size of the blob."""
+
+
+class BlobServer:
+    """Serves what `content_of` returns for a name; that raises OSError for unknown ones.
+
+    `verbs` answer further requests. `on_idle` is called when none has come for `shared_files.SPARE_S`.
+    Raises OSError if it cannot listen.
+    """
+
+    def __init__(
+        self,
+        ip: str,
+        keys: Keys | None,
+        content_of: Callable[[str], shared_files.Content],
+        verbs: Mapping[str, Callable[[str], str]] | None = None,
+        on_idle: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._content_of, self._verbs, self._on_idle = content_of, verbs or {}, on_idle
+        self._token = secrets.token_hex(8)
+        self._context = new_context()
+        self._authenticator = Authenticator(self._context, keys)
+        self._socket = socket = self._context.socket(zmq.ROUTER)
+        socket.linger, socket.maxmsgsize = 0, MAX_REQUEST_BYTES
+        socket.rcvtimeo = int(shared_files.SPARE_S * 1000)
+        try:
+            if keys is not None:
+                keys.bind(socket, FROM_EXECUTORS)
+            socket.bind(f"tcp://{ip}:*")
+        except zmq.ZMQError as error:
+            self._authenticator.close()
+            self._context.destroy(0)
+            raise OSError(f"cannot listen on {ip}: {error}") from error
+        address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self.origin = f"{address if keys is None else keys.address_with_key(address)} {self._token}"
+        threading.Thread(target=self._run, name="blobs", daemon=True).start()
+
+    def close(self) -> None:
+        if not self._context.closed:
+            self._authenticator.close()
+            self._context.term()
+
+    def _run(self) -> None:
+        with self._socket, contextlib.suppress(zmq.ContextTerminated):
+            while True:
+                try:
+                    peer, *_, request = self._socket.recv_multipart()
+                except zmq.Again:
+                    with contextlib.suppress(OSError):
+                        self._on_idle()
+                else:
+                    self._serve(peer, request)
+
+    def _serve(self, peer: bytes, request: bytes) -> None:
+        replies: list[bytes | memoryview] = [b""]
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            token, verb, name, *start = request.decode().split()
+            if not hmac.compare_digest(token.encode(), self._token.encode()):
+                raise PermissionError
+            if verb == "get":
+                whole, [first] = self._content_of(name).whole, map(int, start)
+                starts = range(max(0, first), min(first + RANGE_BYTES, len(whole)), CHUNK_BYTES)
+                replies = [b"%d" % len(whole), *(whole[at : at + CHUNK_BYTES] for at in starts)]
+            else:
+                replies = [self._verbs[verb](name).encode()]
+        for reply in replies:
+            self._socket.send_multipart([peer, reply], copy=False)
+
+
+class Fetcher:
+    """Makes requests to origins. Thread-safe. Its methods raise OSError; FileNotFoundError for "not here"."""
+
+    def __init__(self, keys: Keys | None) -> None:
+        self._keys = keys
+        self._lock = threading.Lock()
+        self._context: zmq.Context[Socket] | None = None
+        self._idle: dict[str, Socket] = {}
+        self._in_use = 0
+
+    def ask(self, origin: str, verb: str, name: str) -> str:
+        with self._connection(origin) as (socket, token):
+            return _request(socket, f"{token} {verb} {name}").decode()
+
+    def get(self, origin: str, name: str, write: Write) -> None:
+        with self._connection(origin) as (socket, token):
+            done, size = 0, 1
+            while done < size:
+                size = int(_request(socket, f"{token} get {name} {done}"))
+                for at in range(done, min(done + RANGE_BYTES, size), CHUNK_BYTES):
+                    write(_reply(socket).buffer, at, size)
+                done += RANGE_BYTES
+
+    def read(self, origin: str, name: str) -> shared_files.Content:
+        """Return a blob in the memory of this process."""
+        memory: list[bytearray] = []
+
+        def write(chunk: memoryview, at: int, size: int) -> None:
+            if not memory:
+                memory.append(bytearray(size))
+            memory[0][at : at + len(chunk)] = chunk
+
+        self.get(origin, name, write)
+        return shared_files.Content(memory[0])
+
+    def close(self) -> None:
+        """Close the idle connections. A later request opens another one."""
+        with self._lock:
+            while self._idle:
+                self._idle.popitem()[1].close()
+            if self._context is not None and not self._in_use:
+                self._context.term()
+                self._context = None
+
+    @contextlib.contextmanager
+    def _connection(self, origin: str) -> Iterator[tuple[Socket, str]]:
+        address, _, token = origin.partition(" ")
+        with self._lock:
+            socket = self._idle.pop(origin, None)
+            context = self._context = self._context or new_context()
+            self._in_use += 1
+        is_usable = False
+        try:
+            socket = socket or self._connect(context, address)
+            yield socket, token
+            is_usable = True
+        except (zmq.ZMQError, BadMessageError, ValueError) as error:
+            raise ConnectionError(f"{address}: {error}") from error
+        finally:
+            with self._lock:
+                self._in_use -= 1
+                if socket is not None and (
+                    not is_usable or self._idle.setdefault(origin, socket) is not socket
+                ):
+                    socket.close()
+                if len(self._idle) > MAX_IDLE:
+                    self._idle.pop(next(iter(self._idle))).close()
+
+    def _connect(self, context: zmq.Context[Socket], address: str) -> Socket:
+        parts = LITERAL_ADDRESS.fullmatch(address)
+        if parts is None or (self._keys is None) != (parts[3] is None):
+            raise ConnectionError(f"{address[:100]!r} is no address of a server of blobs")
+        socket = context.socket(zmq.DEALER)
+        # So the socket can send only while it has its first connection.
+        socket.linger, socket.immediate, socket.reconnect_ivl = 0, 1, -1
+        socket.sndtimeo, socket.rcvtimeo = int(CONNECT_S * 1000), LOOK_MS
+        if self._keys is not None:
+            self._keys.connect(socket, 0, parts[3])
+        socket.connect(f"tcp://{parts[1]}:{parts[2]}")
+        return socket
+
+
+def _request(socket: Socket, request: str) -> bytes:
+    try:
+        socket.send(request.encode())
+    except zmq.Again:
+        raise ConnectionError(f"no connection within {CONNECT_S:g} s") from None
+    if not (reply := _reply(socket).bytes):
+        raise FileNotFoundError(request.split()[2])
+    return reply
+
+
+def _reply(socket: Socket) -> zmq.Frame:
+    until = time.monotonic() + SILENT_S
+    while time.monotonic() < until:
+        with contextlib.suppress(zmq.Again):
+            return socket.recv(copy=False)
+        if not socket.poll(0, zmq.POLLIN | zmq.POLLOUT):
+            raise ConnectionError("the connection was closed")
+    raise TimeoutError(f"no answer within {SILENT_S:g} s")

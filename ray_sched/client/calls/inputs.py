@@ -1,0 +1,131 @@
+"""Futures among the arguments of a call.
+
+Usually the call is sent at once, with the ids of its open inputs and of its large ones. Small results that
+the program has already go into the message. A call waits here until all its futures are done, if
+
+- the group has original programs, or the call has a key or a continuation: these need the values;
+- a future belongs to another client, or its call waits here, too;
+- the scheduler has refused it, because it does not have an input.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import itertools
+import threading
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.future import Future
+from ray_sched.errors import ExecutionError
+from ray_sched.runtime.remote_errors import add_note
+from ray_sched.serialization.values import error_in
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+Found = tuple[list[str], bytes]
+"""The ids of a call's inputs, and what to append to its arguments."""
+
+
+def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: object) -> Found | None:
+    """Return a call's inputs; None if it has to wait here. `owner` is the client's `LargeResults`."""
+    if needs.must_wait:
+        return None
+    ids, results = [], {}
+    for name, future in needs.futures.items():
+        call = sent.get(name)
+        if (call is not None and call.future is future) or _is_at_scheduler(name, future, owner):
+            ids.append(name)
+        elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
+            results[name] = result
+        else:
+            return None
+    needs.futures = {name: needs.futures[name] for name in ids}
+    return ids, cb.Arguments(inputs=results).SerializeToString() if results else b""
+
+
+def resolved(needs: ArgumentDependencies, owner: object) -> Found:
+    """As `split`, after `when_done`."""
+    futures = needs.futures
+    ids = [
+        name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each, owner)
+    ]
+    results = {name: _result(each).SerializeToString() for name, each in futures.items() if name not in ids}
+    needs.futures, needs.must_wait = {name: futures[name] for name in ids}, False
+    return ids, cb.Arguments(inputs=results).SerializeToString()
+
+
+def put_results(given: Given, futures: Mapping[str, Future[Any]], nested: Collection[str]) -> None:
+    """Put results into a call's message, after `when_done`. Original executors find only those that are
+    arguments of their own."""
+    results = {name: _result(future) for name, future in futures.items()}
+    while True:
+        for arguments in arguments_in(given).values():
+            for value in arguments.values:
+                if value.input:
+                    value.CopyFrom(results[value.input])
+                    value.whole = True
+        given.inputs.update({name: results[name].SerializeToString() for name in nested})
+        if not isinstance(given, cb.DagCall) or not given.HasField("continuation"):
+            return
+        given = given.continuation.call
+
+
+def when_done(
+    needs: ArgumentDependencies, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
+) -> None:
+    """Call `send` when all futures are done. It may read their results, and raise their errors for `fail`."""
+    futures = [*needs.futures.values()]
+    unfinished = itertools.count(len(futures) - 1, -1)
+
+    def go_on() -> None:
+        try:
+            for future in futures:
+                if future.cancelled():
+                    source = f"the result of {future.what} (call {future.id})"
+                    raise ExecutionError(f"{what} did not run: an argument was cancelled, {source}")
+                if (error := future.exception()) is not None:
+                    raise _for_other(error, what, future)
+            send()
+        except BaseException as error:  # a function's error may be of any class
+            fail(error)
+
+    def on_done(_: concurrent.futures.Future[Any]) -> None:
+        if not next(unfinished):
+            _later(go_on, any(future.at_hand is None for future in futures))
+
+    for future in futures:
+        future.add_done_callback(on_done)
+
+
+def _later(function: Callable[[], None], in_thread: bool) -> None:
+    """A thread may wait for the store or for another machine. It also ends the recursion of a long chain."""
+    if in_thread:
+        try:
+            threading.Thread(target=function, name="inputs", daemon=True).start()
+            return
+        except RuntimeError:  # the program ends
+            pass
+    function()
+
+
+def _is_at_scheduler(name: str, future: Future[Any], owner: object) -> bool:
+    return future.large is not None and future.large.owner is owner and future.id == name
+
+
+def _result(future: Future[Any]) -> cb.Value:
+    value = parse(cb.Value, future.raw(0))
+    if error_in(value) is not None:
+        future.result(0)  # a large one may be lost
+    return value
+
+
+def _for_other(error: BaseException, what: str, future: Future[Any]) -> BaseException:
+    """Return the error of a future for a call that needs its result. It names the first call that failed."""
+    if not any(" did not run: " in note for note in getattr(error, "__notes__", ())):
+        with contextlib.suppress(Exception):  # the error's class may be frozen
+            add_note(error, f"{what} did not run: it needs the result of {future.what} (call {future.id})")
+    return error

@@ -1,0 +1,234 @@
+"""The large results of a client's futures. They stay where they were made until the program reads them.
+
+A result is read from its file on this machine, else from the machine that has it, else through the store. The
+scheduler keeps it until the future is garbage-collected. After `close`, it keeps the unread ones for as long
+as the program runs, and reading one opens a connection of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Final
+
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.shared_files import Content
+from ray_sched.blobs.transfers import Fetcher
+from ray_sched.client.future import LargeResult
+from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.presence import at_exit
+from ray_sched.client.transport.replies import response_in
+from ray_sched.client.unused import when_unused
+from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import answer_forms, ports
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.message_types import LOCATE, RELEASE
+
+REQUEST_S: Final = 60.0
+"""Enough for a restart of the scheduler."""
+LAST_REQUEST_S: Final = 1.0
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25
+"""Between two requests for a result that is being copied or made again."""
+UNREACHABLE_S: Final = 600.0
+"""For this time, a server that could not be reached is not tried again."""
+CHECK_S: Final = 30.0
+"""Period in which a client with large results finds out whether the scheduler has restarted."""
+
+Reconnect = Callable[[float], AbstractContextManager[tuple[Connection, KvsClient]]]
+"""Opens another connection to the same group, within a time."""
+
+
+class LargeResults:
+    """Thread-safe. `confirm` is `AnswerStream.confirm`."""
+
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, caller: str, confirm: Callable[[], None]
+    ) -> None:
+        self.reconnect: Reconnect | None = None
+        self.may_connect = False
+        """Whether executors admit this client."""
+        self.held = weakref.WeakValueDictionary[str, LargeResult]()
+        self._connection = connection
+        self._kvs = kvs
+        self._caller = caller
+        self._confirm = confirm
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._fetcher = Fetcher(None)
+        self._unreachable: dict[str, float] = {}
+        self._folders: dict[str, ResultFolder] = {}
+        """Those of this machine. While this process has their locks, they outlive the group."""
+        self._released: list[str] = []
+        self._unread: set[str] | None = None
+        """After `close`: the results that the scheduler still keeps."""
+        self._has_timer = False
+        self._callbacks: ThreadPoolExecutor | None = None
+
+    def add(self, id: str, answer: bytes) -> LargeResult:
+        """Return what stands for a result in its future. Raises BadMessageError."""
+        ref = answer_forms.blob_in(answer)
+        result = self.held[id] = LargeResult(self, partial(self._read, id, ref))
+        when_unused(result, partial(self.release, id))
+        with self._lock:
+            for ip in ref.machines:
+                if ip not in self._folders and (folder := ResultFolder.of(ip)) is not None:
+                    self._folders[ip] = folder
+                    at_exit(folder.close)
+            if not self._has_timer:
+                self._has_timer = True
+                self._connection.call_later(CHECK_S, self._check)
+        return result
+
+    def run_callbacks(self, end: Callable[[], None]) -> None:
+        """End a future with callbacks in another thread: they may read its result, which takes long."""
+        self._callbacks = self._callbacks or ThreadPoolExecutor(1, "callbacks")
+        try:
+            self._callbacks.submit(end)
+        except RuntimeError:  # the program ends
+            end()
+
+    def _check(self) -> None:
+        with self._lock:
+            self._has_timer = bool(self.held)
+        if self._has_timer:
+            self._confirm()
+            self._connection.call_later(CHECK_S, self._check)
+
+    # --- reading ---
+
+    def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
+        """Return the result, or an error value. Raises RaySchedError."""
+        if os.getpid() != self._pid:
+            if (content := self._local(ref)) is None:
+                raise NotRunningError(
+                    "the call was made before a fork: only the parent process gets its result"
+                )
+            return content
+        result = self._local(ref) or self._fetched(ref) or self._located(id, ref)
+        self._is_done_with(id)
+        return result
+
+    def _local(self, ref: cb.BlobRef) -> Content | None:
+        for folder in [*self._folders.values()]:
+            with contextlib.suppress(OSError):
+                return folder.content_of(ref.name)
+        return None
+
+    def _fetched(self, ref: cb.BlobRef) -> Content | None:
+        now = time.monotonic()
+        self._unreachable = {origin: until for origin, until in self._unreachable.items() if until > now}
+        for origin in ref.origins[:1] if self.may_connect else ():
+            try:
+                if origin not in self._unreachable:
+                    return self._fetcher.read(origin, ref.name)
+            except FileNotFoundError:
+                pass
+            except OSError:
+                self._unreachable[origin] = now + UNREACHABLE_S
+        return None
+
+    def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
+        """Ask the scheduler where a result is, until it can be read there."""
+        pause_s, unreachable = FIRST_PAUSE_S, "" if self.may_connect else ref.name
+        with self._connected(REQUEST_S) as (connection, kvs):
+            while True:
+                parts = [pb.Locate(id=id, unreachable=unreachable).SerializeToString(), LOCATE]
+                what = f"read the result of call {id}"
+                reply = connection.request(
+                    ports.FUNCTION_CALL, parts, what, REQUEST_S, attempts=READ_ATTEMPTS
+                )
+                if any(reply[1:]):
+                    response_in(reply, what)
+                if not reply[0]:
+                    time.sleep(pause_s)
+                    pause_s = min(1.5 * pause_s, LONGEST_PAUSE_S)
+                    continue
+                if not answer_forms.is_blob(reply[0]):
+                    return reply[0]
+                ref = answer_forms.blob_in(reply[0])
+                if (content := self._local(ref) or self._fetched(ref)) is not None:
+                    return content
+                if ref.key and (stored := kvs.get_bytes(ref.key)) is not None:
+                    return Content(bytearray(stored))
+                unreachable = ref.key or ref.name
+
+    @contextlib.contextmanager
+    def _connected(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:
+        if not self._connection.is_closed:
+            yield self._connection, self._kvs
+        elif self.reconnect is None:
+            raise NotRunningError("the group has stopped, and this result was not read before")
+        else:
+            with self.reconnect(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
+                yield connected
+
+    # --- releasing ---
+
+    def release(self, id: str) -> None:
+        """Let the scheduler remove a result, unless a future has it."""
+        if id in self.held:
+            return
+        with self._lock:
+            self._released.append(id)
+            if len(self._released) == 1:
+                self._connection.call_later(0.0, self._send_released)
+        self._is_done_with(id)
+
+    def _send_released(self) -> None:
+        with self._lock:
+            ids, self._released = self._released, []
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            for id in ids if isinstance(reply, TimedOutError) else ():
+                self.release(id)
+
+        self._confirm()  # until then, their answers hold them
+        with contextlib.suppress(RaySchedError):
+            parts = [pb.Release(caller=self._caller, ids=ids).SerializeToString(), RELEASE]
+            self._connection.send_request(ports.FUNCTION_CALL, parts, "release results", REQUEST_S, on_reply)
+
+    def close(self) -> None:
+        """The client closes next. Let the scheduler keep only the unread results."""
+        if self._unread is not None:
+            return
+        self._unread = {id for id, result in [*self.held.items()] if not result.is_read}
+        if self._callbacks is not None:
+            self._callbacks.shutdown(wait=False)
+        if self._unread:
+            self._keep_only(self._unread)
+            at_exit(self._let_go)
+        else:
+            self._free()
+
+    def _is_done_with(self, id: str) -> None:
+        if self._unread is not None and id in self._unread:
+            self._unread.discard(id)
+            if not self._unread:
+                self._keep_only(set())
+                self._free()
+
+    def _let_go(self) -> None:
+        if self._unread:
+            self._unread.clear()
+            self._keep_only(set())
+
+    def _keep_only(self, ids: set[str]) -> None:
+        parts = [pb.Release(caller=self._caller, ids=ids, all_others=True).SerializeToString(), RELEASE]
+        timeout_s = 5 * LAST_REQUEST_S if ids else LAST_REQUEST_S
+        # A program that ends cannot start threads. Then the results expire.
+        with contextlib.suppress(RaySchedError, RuntimeError), self._connected(timeout_s) as (connection, _):
+            connection.request(ports.FUNCTION_CALL, parts, "release results", timeout_s)
+
+    def _free(self) -> None:
+        self._fetcher.close()
+        while self._folders:
+            self._folders.popitem()[1].close()

@@ -1,0 +1,350 @@
+"""Where are the large results, and who needs them?
+
+A large result is a *blob*: it stays in the folder of the machine that has made it, and the call's answer only
+says where it is. Machines that run calls with it get copies. The key-value store gets a copy if the last
+machine leaves, or if somebody cannot fetch it.
+
+A blob is removed when nothing holds its call: no future of its caller, and no open call. A call with
+`retries` keeps its arguments, and its inputs stay in the table without their blobs. So it can be made again.
+
+Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
+which repairs lost messages and tells a restarted Ingress of the copies.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.sessions import ExecutorSession
+from ray_sched.core.calls.table import STORE, CallTable
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.message_types import BLOB_ORDERS
+
+BLOBS: Final = "ray_sched/blobs/"
+"""Prefix of the keys of blobs in the store."""
+STORED_S: Final = 30 * 86_400
+"""The store removes a blob after this time, if the Ingress has failed to."""
+MAX_ORIGINS: Final = 3
+AWAY_S: Final = 5.0
+"""A machine counts as gone after this time without executors. Its only one may be restarting."""
+REPEAT_S: Final = 2.0
+"""Time after which an executor is told again to copy a blob to the store."""
+REFUSED_S: Final = 10.0
+"""The same, after the store has refused it."""
+FUTURES_S: Final = 86_400.0
+"""Time for which the futures of a silent client count, since its computer may sleep."""
+
+
+def blob_prefix(scheduler: str) -> str:
+    """Return how the names of a scheduler's blobs begin. Executors may serve several."""
+    return f"{zlib.crc32(scheduler.encode()):x}-"
+
+
+def blob_name(scheduler: str, session: int, run: int) -> str:
+    return f"{blob_prefix(scheduler)}{session:x}-{run:x}"
+
+
+class Blob:
+    __slots__ = ("asked_at", "call", "error", "key", "machines", "name", "size")
+
+    def __init__(self, call: Call, ref: cb.BlobRef) -> None:
+        self.call, self.name, self.size, self.key = call, ref.name, ref.size, ref.key
+        self.machines: dict[str, None] = {}
+        """Those that have it, or that have got a call for which they fetch it."""
+        self.asked_at = -math.inf
+        self.error = ""
+        """Why the store has refused it the last time."""
+
+    def take_error(self) -> str:
+        """Return `error` once: the next request tries again."""
+        error, self.error = self.error, ""
+        return error
+
+    @property
+    def is_lost(self) -> bool:
+        return not (self.machines or self.key)
+
+
+class Machine:
+    def __init__(self, until: float) -> None:
+        self.blobs: dict[Blob, None] = {}
+        self.sessions: dict[ExecutorSession, bool] = {}
+        """Its executors, each with whether it stays."""
+        self.until = until
+        """When it is gone, if it has no executors."""
+
+    @property
+    def stays(self) -> bool:
+        return any(self.sessions.values())
+
+
+class Blobs:
+    """`executor_timeout_s` is the time that executors have to report after a restart."""
+
+    def __init__(self, table: CallTable, effects: Effects, executor_timeout_s: float) -> None:
+        self.of: dict[Call, Blob] = {}
+        self.machines: dict[str, Machine] = {}
+        self.settled: list[Blob] = []
+        """Those for which `keep` has ended, in whatever way. `Inputs` empties the list."""
+        self._table = table
+        self._effects = effects
+        self._executor_timeout_s = executor_timeout_s
+        self._by_name: dict[str, Blob] = {}
+        self._keeping: dict[Blob, None] = {}
+        self._to_remove = defaultdict[str, list[str]](list)
+        self._made_from: dict[Call, Sequence[Call]] = {}
+        self._made_into = Counter[Call]()
+
+    # --- the life of a blob ---
+
+    def add(self, call: Call, inputs: Sequence[Call], now: float) -> None:
+        """A call has ended with a blob, perhaps again."""
+        self.remove(call)
+        ref = answer_forms.blob_in(call.answer)
+        blob = self.of[call] = self._by_name[ref.name] = Blob(call, ref)
+        for ip in ref.machines:
+            self.copy_to(blob, ip, now)
+            if self.machines[ip].sessions and not self.machines[ip].stays:
+                self.keep(blob, now)
+        if call.arguments and inputs and call not in self._made_from:
+            self._made_from[call] = inputs
+            self._made_into.update(inputs)
+
+    def copy_to(self, blob: Blob, ip: str, now: float) -> None:
+        blob.machines[ip] = self._machine(ip, now).blobs[blob] = None
+
+    def remove(self, call: Call) -> None:
+        if (blob := self.of.pop(call, None)) is None:
+            return
+        self._by_name.pop(blob.name, None)
+        self._settle(blob)
+        for ip in blob.machines:
+            del self.machines[ip].blobs[blob]
+            self._to_remove[ip].append(blob.name)
+        if blob.key and not blob.call.header.is_kept:
+            self._effects.removals.append(blob.key)
+        blob.machines, blob.key = {}, ""
+
+    def free(self, calls: list[Call]) -> list[Call]:
+        """Remove the blobs of ended calls that nothing holds. Return the calls that may leave the table."""
+        if not self.of and not self._made_from:
+            return calls
+        unused: dict[Call, None] = {}
+        while calls:
+            self.remove(call := calls.pop())
+            if call in self._made_into:
+                continue
+            unused[call] = None
+            for each in self._made_from.pop(call, ()):
+                self._made_into[each] -= 1
+                if not self._made_into[each]:
+                    del self._made_into[each]
+                    calls += [each] * (each.is_over and not each.holds)
+        return [*reversed(unused)]
+
+    def answer(self, blob: Blob) -> bytes:
+        """Return where a blob is now."""
+        servers = [[*self.machines[ip].sessions] for ip in blob.machines]
+        turns = [each[turn] for turn in range(MAX_ORIGINS) for each in servers if turn < len(each)]
+        origins = [session.origin for session in turns[:MAX_ORIGINS]]
+        return answer_forms.of_blob(
+            cb.BlobRef(name=blob.name, size=blob.size, machines=blob.machines, origins=origins, key=blob.key)
+        )
+
+    # --- copies in the store ---
+
+    def keep(self, blob: Blob, now: float) -> None:
+        """Let a machine copy a blob to the store. It is in `settled` when that has ended."""
+        if blob.machines and blob not in self._keeping:
+            self._keeping[blob] = None
+            self._ask(blob, now)
+
+    def on_unreachable(self, blob: Blob, had_key: bool, now: float) -> None:
+        """Somebody could not fetch a blob; if the reference `had_key`, not even from the store."""
+        if had_key:
+            blob.key = ""
+        if not blob.key:
+            self.keep(blob, now)
+
+    def is_keeping(self, blob: Blob) -> bool:
+        return blob in self._keeping
+
+    def _ask(self, blob: Blob, now: float) -> None:
+        sessions = (each for ip in blob.machines for each in self.machines[ip].sessions)
+        if (session := next(sessions, None)) is not None:
+            blob.asked_at = now
+            self._order(session, pb.BlobOrders(keep=[blob.name]))
+
+    def _on_kept(self, ip: str, kept: pb.KeptBlob, now: float) -> None:
+        blob = self._by_name.get(kept.name)
+        if blob is None:
+            self._effects.removals += [BLOBS + kept.name] * (not kept.is_missing and not kept.error)
+        elif kept.is_missing:
+            self._lose(blob, ip)
+            if blob in self._keeping:
+                self._ask(blob, now)
+        else:
+            blob.error, blob.asked_at, call = kept.error, now, blob.call
+            if not kept.error and not blob.key and call.is_over:
+                blob.key = BLOBS + blob.name
+                answer = answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
+                self._table.transition([call], STORE, now, call.detail, [answer])
+            self._settle(blob)
+
+    def _lose(self, blob: Blob, ip: str) -> None:
+        if ip in blob.machines:
+            del blob.machines[ip], self.machines[ip].blobs[blob]
+        if not blob.machines:
+            self._settle(blob)
+
+    def _settle(self, blob: Blob) -> None:
+        if blob in self._keeping:
+            del self._keeping[blob]
+            self.settled.append(blob)
+
+    # --- machines ---
+
+    def on_executor(self, session: ExecutorSession, stays: bool, now: float) -> None:
+        """An executor has a new server, or leaves. If it is the last one, its machine hands its blobs
+        over."""
+        machine = self._machine(session.address[0], now)
+        machine.sessions[session] = stays
+        for blob in [] if machine.stays else self._only_on(machine):
+            self.keep(blob, now)
+
+    def on_executor_gone(self, session: ExecutorSession, now: float) -> None:
+        machine = self.machines.get(session.address[0])
+        if machine is not None and machine.sessions.pop(session, None) is not None:
+            machine.until = now + AWAY_S
+
+    def on_listed(
+        self, session: ExecutorSession, names: Iterable[str], kept: Iterable[pb.KeptBlob], now: float
+    ) -> None:
+        """Take in what an executor says about the blobs of its machine."""
+        ip = session.address[0]
+        for each in kept:
+            self._on_kept(ip, each, now)
+        sessions = self._machine(ip, now).sessions
+        running = {f"{each.id:x}-{run:x}" for each in sessions for run in each.calls} if names else set()
+        for name in names:
+            if (blob := self._by_name.get(name)) is not None:
+                self.copy_to(blob, ip, now)
+            elif name.partition("-")[2] not in running:
+                self._to_remove[ip].append(name)
+
+    def may_leave(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
+        """Return whether an idle executor may leave, and count on that if so.
+
+        The last one of a machine stays while only this machine has a result of the `needed` calls. It also
+        stays until the store has all others, which this begins.
+        """
+        machine = self._machine(session.address[0], now)
+        if not any(stays for other, stays in machine.sessions.items() if other is not session):
+            blobs = self._only_on(machine)
+            if blobs and not {blob.call for blob in blobs}.isdisjoint(needed):
+                return False
+            for blob in blobs:
+                if not blob.error or now - blob.asked_at >= REFUSED_S:
+                    self.keep(blob, now)
+            if blobs:
+                return False
+        if session in machine.sessions:
+            machine.sessions[session] = False
+        return True
+
+    def _only_on(self, machine: Machine) -> list[Blob]:
+        """Return the blobs that would be lost with a machine. Other machines count if they have made one: a
+        copy may be incomplete."""
+        return [
+            blob
+            for blob in machine.blobs
+            if not blob.key
+            and ((first := self.machines[next(iter(blob.machines))]) is machine or not first.stays)
+        ]
+
+    def _machine(self, ip: str, now: float) -> Machine:
+        return self.machines.get(ip) or self.machines.setdefault(ip, Machine(now + self._executor_timeout_s))
+
+    def tick(self, now: float) -> None:
+        for ip, machine in [*self.machines.items()]:
+            if not machine.sessions and now >= machine.until:
+                for blob in [*machine.blobs]:
+                    self._lose(blob, ip)
+                del self.machines[ip]
+        for blob in [each for each in self._keeping if now - each.asked_at >= REPEAT_S]:
+            self._ask(blob, now)
+
+    def flush(self) -> None:
+        """Tell the machines which blobs to remove."""
+        while self._to_remove:
+            ip, names = self._to_remove.popitem()
+            if (machine := self.machines.get(ip)) is not None and machine.sessions:
+                self._order(
+                    max(machine.sessions, key=lambda each: each.alive_at), pb.BlobOrders(remove=names)
+                )
+
+    def _order(self, session: ExecutorSession, orders: pb.BlobOrders) -> None:
+        orders.session = session.id
+        self._effects.to_executors.append((session.address, orders.SerializeToString(), BLOB_ORDERS))
+
+    def sizes(self) -> Iterator[tuple[str, int, int]]:
+        """Yield how many blobs each machine has, and their bytes; "" is the store."""
+        stored = [blob for blob in self.of.values() if blob.key]
+        for place, blobs in (*((ip, each.blobs) for ip, each in self.machines.items()), ("", stored)):
+            if blobs:
+                yield place, len(blobs), sum(blob.size for blob in blobs)
+
+
+class HeldFutures:
+    """The calls with blobs whose futures each client has. Each call has one hold for its future.
+
+    This is not in the journal: a client that sees a restart looks these calls up again.
+    """
+
+    def __init__(self) -> None:
+        self._calls: dict[str, dict[str, Call]] = {}
+        self._heard_at: dict[str, float] = {}
+        self._after_goodbye: set[str] = set()
+
+    def add(self, caller: str, call: Call, now: float) -> None:
+        calls = self._calls.setdefault(caller, {})
+        self._heard_at.setdefault(caller, now)
+        if call.id not in calls:
+            calls[call.id] = call
+            call.holds += 1
+
+    def on_heard(self, caller: str, now: float) -> None:
+        if caller in self._calls:
+            self._heard_at[caller] = now
+
+    def release(self, release: pb.Release) -> list[Call]:
+        """Return the calls that lose a hold, as the following methods do."""
+        caller = release.caller
+        calls = self._calls.get(caller, {})
+        ids = calls.keys() - {*release.ids} if release.all_others else release.ids
+        released = [calls.pop(id) for id in ids if id in calls]
+        if not calls:
+            self._forget(caller)
+        elif release.all_others:
+            self._after_goodbye.add(caller)
+        return released
+
+    def depart(self, caller: str) -> list[Call]:
+        return [] if caller in self._after_goodbye else self._forget(caller)
+
+    def expire(self, now: float) -> list[Call]:
+        silent = [caller for caller, at in self._heard_at.items() if now - at >= FUTURES_S]
+        return [call for caller in silent for call in self._forget(caller)]
+
+    def _forget(self, caller: str) -> list[Call]:
+        self._heard_at.pop(caller, None)
+        self._after_goodbye.discard(caller)
+        return [*self._calls.pop(caller, {}).values()]

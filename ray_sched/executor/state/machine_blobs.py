@@ -1,0 +1,165 @@
+"""An executor's part in the large results of its machine: it writes, fetches, serves and removes them.
+
+The Ingress decides about them: see `core/calls/blobs.py`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import random
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.transfers import BlobServer, Fetcher
+from ray_sched.config import Config
+from ray_sched.core.calls.blobs import BLOBS, STORED_S
+from ray_sched.errors import RaySchedError
+from ray_sched.executor.process.memory_guard import usable_memory
+from ray_sched.journal.runtime_folder import runtime_folder
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import MAX_VALUE_BYTES
+
+logger = logging.getLogger(__name__)
+
+MEMORY_SHARE: Final = 0.25
+MAX_LISTED: Final = 1000
+
+
+class MachineBlobs:
+    """Thread-safe. `on_kept` gets the answers to `BlobOrders.keep`. Raises ConfigError."""
+
+    def __init__(
+        self,
+        config: Config,
+        ip: str,
+        keys: Keys | None,
+        kvs: KvsClient,
+        on_kept: Callable[[pb.KeptBlob], None],
+    ) -> None:
+        self.fetcher = Fetcher(keys)
+        self._ip = ip
+        self._kvs = kvs
+        self._on_kept = on_kept
+        self._config = config.executor
+        self._opened: ResultFolder | None = None
+        self._keeping: dict[str, None] = {}
+        self._lock = threading.Lock()
+        self._idle = threading.Condition(self._lock)
+        self._server: BlobServer | None = None
+        try:
+            self._folder()
+            self._server = BlobServer(ip, keys, lambda name: self._folder().content_of(name))
+        except OSError as error:
+            logger.warning("Large results travel in messages: %s", error)
+        self.origin = "" if self._server is None else self._server.origin
+
+    def add(self, name: str, parts: Sequence[memoryview]) -> cb.BlobRef:
+        """Write a result. Raises OSError."""
+        if not self.origin:
+            raise FileNotFoundError(name)
+        size = shared_files.size_of(parts)
+        self._folder().add(name, size, lambda file: shared_files.write_parts(file, parts))
+        return cb.BlobRef(name=name, size=size, machines=[self._ip], origins=[self.origin])
+
+    def open(self, ref: cb.BlobRef) -> shared_files.Content:
+        """Return a result from this machine, else from another one, else from the store. Raises OSError."""
+        if not self.origin:  # there is no folder
+            return self._read(ref)
+        folder = self._folder()
+        with contextlib.suppress(FileNotFoundError):
+            return folder.content_of(ref.name)
+        with folder.fetching(ref.name):
+            with contextlib.suppress(FileNotFoundError):
+                return folder.content_of(ref.name)
+            for origin in [each for each in ref.origins if each != self.origin]:
+                with contextlib.suppress(OSError):
+                    folder.add(ref.name, ref.size, partial(self.copy, origin, ref.name))
+                    return folder.content_of(ref.name)
+            content = self._read(cb.BlobRef(key=ref.key))
+            with contextlib.suppress(OSError):  # other calls may need it, too
+                folder.add(ref.name, ref.size, lambda file: shared_files.write_parts(file, content.parts))
+            return content
+
+    def copy(self, origin: str, name: str, file: int) -> None:
+        """Fetch a blob into an open file. Raises OSError."""
+
+        def write(chunk: memoryview, at: int, size: int) -> None:
+            while chunk:
+                written = os.pwrite(file, chunk, at)
+                chunk, at = chunk[written:], at + written
+
+        self.fetcher.get(origin, name, write)
+
+    def _read(self, ref: cb.BlobRef) -> shared_files.Content:
+        for origin in ref.origins:
+            with contextlib.suppress(OSError):
+                return self.fetcher.read(origin, ref.name)
+        if not ref.key or (stored := self._kvs.get_bytes(ref.key)) is None:
+            raise FileNotFoundError(ref.name)
+        return shared_files.Content(bytearray(stored))
+
+    def listed(self) -> list[str]:
+        """Return the names of this machine's results, or of some."""
+        names = [] if self._opened is None else self._opened.names()
+        return names if len(names) <= MAX_LISTED else random.sample(names, MAX_LISTED)
+
+    def carry_out(self, orders: pb.BlobOrders) -> None:
+        for name in orders.remove if self._opened is not None else ():
+            self._folder().remove(name)
+        with self._lock:
+            is_idle = not self._keeping
+            self._keeping.update(dict.fromkeys(orders.keep))
+            if is_idle and self._keeping:
+                threading.Thread(target=self._keep_all, name="keep-blobs", daemon=True).start()
+
+    def wait_until_kept(self) -> None:
+        with self._idle:
+            self._idle.wait_for(lambda: not self._keeping)
+
+    def _keep_all(self) -> None:
+        name = next(iter(self._keeping))
+        while name:
+            self._on_kept(self._keep(name))
+            with self._idle:
+                del self._keeping[name]
+                name = next(iter(self._keeping), "")
+                self._idle.notify_all()
+
+    def _keep(self, name: str) -> pb.KeptBlob:
+        try:
+            content = self._folder().content_of(name).whole
+            if len(content) > MAX_VALUE_BYTES:
+                return pb.KeptBlob(name=name, error=f"it has more than {MAX_VALUE_BYTES} bytes")
+            self._kvs.put_expiring(BLOBS + name, bytes(content), STORED_S)
+        except (RaySchedError, MemoryError) as error:
+            return pb.KeptBlob(name=name, error=str(error) or type(error).__name__)
+        except OSError:
+            return pb.KeptBlob(name=name, is_missing=True)
+        return pb.KeptBlob(name=name)
+
+    def _folder(self) -> ResultFolder:
+        """Create the folder again if it was removed, as systemd does when its user logs out."""
+        if self._opened is None or not self._opened.exists():
+            config = self._config
+            self._opened = ResultFolder.create(
+                self._ip,
+                runtime_folder(config.result_dir or config.runtime_dir),
+                config.result_memory_bytes or int(MEMORY_SHARE * usable_memory()),
+            )
+        return self._opened
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        self.fetcher.close()
+        if self._opened is not None:
+            self._opened.close()

@@ -1,0 +1,89 @@
+"""Blobs between machines, and in the folder of one."""
+
+import contextlib
+import os
+import subprocess
+import sys
+import threading
+
+import numpy as np
+import pytest
+import zmq
+
+from ray_sched.blobs import shared_files, transfers
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.transfers import BlobServer, Fetcher
+from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
+from ray_sched.wire import cloudburst_pb2 as cb
+
+
+def test_a_forked_process_hashes_large_values_as_its_parent_does():
+    content = os.urandom(10_000_000)
+    before = shared_files.digest(content)
+    assert before != shared_files.digest(content[:-1] + bytes([content[-1] ^ 1]))
+    code = f"""
+import os, sys
+from ray_sched.blobs.shared_files import digest
+content = sys.stdin.buffer.read()
+digest(content)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]) if os.fork() else digest(content) != {before!r})
+"""
+    subprocess.run([sys.executable, "-c", code], input=content, check=True, timeout=60)
+
+
+@pytest.fixture
+def fetcher():
+    with contextlib.closing(Fetcher(None)) as fetcher:
+        yield fetcher
+
+
+def test_only_who_has_the_token_gets_blobs(fetcher, monkeypatch):
+    monkeypatch.setattr(transfers, "CHUNK_BYTES", 100_000)
+    monkeypatch.setattr(transfers, "RANGE_BYTES", 300_000)
+    content = os.urandom(1_000_000)
+    name = shared_files.write(content)
+    with contextlib.closing(
+        BlobServer("127.0.0.1", None, shared_files.content_of, {"say": str.upper})
+    ) as server:
+        assert fetcher.read(server.origin, name).load() == content
+        assert fetcher.ask(server.origin, "say", "this") == "THIS"
+        for origin, wanted in ((server.origin + "0", name), (server.origin, f"{name}/../{name}")):
+            with pytest.raises(FileNotFoundError):
+                fetcher.read(origin, wanted)
+    shared_files.remove(name)
+
+
+def test_a_transfer_ends_when_its_server_does(fetcher):
+    def content_of(name):
+        threading.Thread(target=server.close).start()
+        with contextlib.suppress(zmq.ZMQError):
+            server._socket.recv()  # until the context ends
+        raise FileNotFoundError
+
+    server = BlobServer("127.0.0.1", None, content_of)
+    with pytest.raises(ConnectionError, match="closed"):
+        fetcher.read(server.origin, "name")
+
+
+@pytest.mark.parametrize("memory_bytes", [0, 2**60], ids=["disk", "memory"])
+def test_results_stay_until_the_last_user_of_their_folder_leaves(tmp_path, memory_bytes):
+    ip, parts = f"test-{tmp_path.name}", shared_files.parts_of(np.arange(100_000), by_name=False)
+    executor = ResultFolder.create(ip, tmp_path, memory_bytes)
+    for name in ("kept", "removed"):
+        executor.add(name, shared_files.size_of(parts), lambda file: shared_files.write_parts(file, parts))
+    read = executor.content_of("removed").load()
+    executor.remove("removed")
+    assert executor.names() == ["kept"] and read[-1] == 99_999
+    assert [file.name for file in tmp_path.glob("*/*")] == ([] if memory_bytes else ["kept"])
+    program = ResultFolder.of(ip)
+    executor.close()
+    assert program.content_of("kept").load()[-1] == 99_999
+    program.close()
+    assert ResultFolder.of(ip) is None and not [*tmp_path.iterdir()]
+
+
+def test_objects_of_numpy_that_own_no_memory_can_be_arguments():
+    for argument in (np.poly1d(np.ones(100_000)), np.frombuffer(bytes(800_000)), np.str_("x" * 100_000)):
+        needs, arguments = ArgumentDependencies(), cb.Arguments()
+        add_arguments(arguments, "call", [argument], needs, shares=True, by_name=False)
+        assert np.all(shared_files.read(arguments.values[0].shared) == argument)
