@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from ray_sched.client.declared import function as function
     from ray_sched.client.functions import RemoteFunction as RemoteFunction
     from ray_sched.client.future import Future as Future
+    from ray_sched.client.jobs import Job as Job
+    from ray_sched.client.jobs import Schedule as Schedule
     from ray_sched.client.request_builders import Continuation as Continuation
     from ray_sched.client.request_builders import DagFunction as DagFunction
     from ray_sched.client.streams import Stream as Stream
@@ -43,7 +45,9 @@ else:  # type checkers would accept any name
         "Continuation": "client.request_builders",
         "DagFunction": "client.request_builders",
         "Future": "client.future",
+        "Job": "client.jobs",
         "RemoteFunction": "client.functions",
+        "Schedule": "client.jobs",
         "connect": "client.connecting",
         "function": "client.declared",
         "get_scheduler": "cluster.lookup",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -11,15 +12,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.functions import bind
+from ray_sched.client.calls.arguments import ArgumentDependencies
+from ray_sched.client.functions import bind, header_for_schedule
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
-from ray_sched.client.request_builders import DagFunction
+from ray_sched.client.request_builders import DagFunction, build_dag_call
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.registration import Snapshot
 from ray_sched.code.function_code import build_function
-from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
-from ray_sched.errors import DagExistsError, InvalidDagError, RaySchedError
+from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of
+from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
 if TYPE_CHECKING:
@@ -161,6 +164,11 @@ class RemoteDag(Generic[P, R]):
         self._registration.register()
         return self._registration.name
 
+    @property
+    def title(self) -> str:
+        """Its name without a hash. Reading it registers nothing."""
+        return self._registration.title
+
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
         """As `RemoteFunction.options`. The time limit is for all functions that one executor runs in
         a row."""
@@ -173,30 +181,75 @@ class RemoteDag(Generic[P, R]):
         registration = self._registration
         if tracing.current() is not None:  # the functions of this DAG become a part of the other one
             return registration.function(*args, **keywords)  # type: ignore[no-any-return]
-        values: Sequence[Any] = args
-        if keywords or len(args) != len(registration.signature.parameters):
-            bound = bind(registration.title, registration.signature, args, keywords)
-            bound.apply_defaults()
-            values = list(bound.arguments.values())
+        values = self._values(args, keywords)
         try:
-            name = self.name
+            registration.register()
         except RaySchedError as error:
             if isinstance(error, ValueError):  # the DAG is not valid: a mistake of the caller
                 raise
             return self._client.failed(registration.title, error)
-        arguments = {
+        return self._call(values, self._options)
+
+    def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+        """As `RemoteFunction.enqueue`."""
+        if tracing.current() is not None:
+            raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
+        self._client.warn_unless_durable(stacklevel=3)
+        values, began = self._values(args, keywords), time.monotonic()
+        self._registration.register()
+        try:
+            return self._call(values, self._options.of_job, enqueues=True)
+        except NoSuchDagError:  # the group was started anew
+            self._client.calls.renewals.begin(began)
+        self._registration.register()
+        return self._call(values, self._options.of_job, enqueues=True)
+
+    def for_schedule(
+        self, client: Session, args: Sequence[Any], keywords: dict[str, Any]
+    ) -> tuple[pb.CallHeader, bytes]:
+        """As `RemoteFunction.for_schedule`."""
+        values, name, needs = self._values(args, keywords), self.name, ArgumentDependencies()
+        self._check_lasts(math.inf)
+        call = build_dag_call(name, self._arguments(values), needs, None, cb.DagCall(), False)
+        header = header_for_schedule(name, self._options, needs)
+        header.is_dag = True
+        return header, call.SerializeToString()
+
+    def _check_lasts(self, delay_s: float) -> None:
+        if delay_s > EXPIRES_S - 2 * RENEW_S and GENERATED_MARK in self._registration.name:
+            raise InvalidDagError(
+                f"DAG {self.title!r} expires after a day, so it cannot run that late: give it a name, as in "
+                '@client.dag(name="report")'
+            )
+
+    def _values(self, args: Sequence[Any], keywords: dict[str, Any]) -> Sequence[Any]:
+        """Return a value for each parameter. Raises TypeError."""
+        signature = self._registration.signature
+        if not keywords and len(args) == len(signature.parameters):
+            return args
+        bound = bind(self.title, signature, args, keywords)
+        bound.apply_defaults()
+        return list(bound.arguments.values())
+
+    def _arguments(self, values: Sequence[Any]) -> dict[str, list[Any]]:
+        return {
             function: [values[position] for position in positions]
-            for function, positions in registration.inputs.items()
+            for function, positions in self._registration.inputs.items()
         }
-        options = self._options
+
+    def _call(self, values: Sequence[Any], options: Options, *, enqueues: bool = False) -> Future[R]:
+        registration = self._registration
+        if options.is_delayed:
+            self._check_lasts(options.at.timestamp() - time.time() if options.at else options.delay_s or 0)
         if options.key is not None:
             options = replace(options, fingerprint=registration.fingerprint)
         return self._client.calls.call_dag(
-            name,
-            arguments,
+            registration.name,
+            self._arguments(values),
             options=options,
             timeout_s=self._client.timeout_or_default(None),
             register=registration.register,
+            enqueues=enqueues,
         )
 
     def __repr__(self) -> str:

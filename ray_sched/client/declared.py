@@ -148,6 +148,10 @@ class DeclaredFunction(RemoteFunction[P, R]):
         self.is_plain = True
 
     @property
+    def title(self) -> str:
+        return self._declaration.name or qualified_name(self.function)
+
+    @property
     def has_options(self) -> bool:
         """Whether it has other options than the source file gives it."""
         return super().has_options and self._options != self._declaration.options
@@ -175,7 +179,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
         return _declared, (self.function, declaration.settings, self._options)
 
     def __repr__(self) -> str:
-        return f"RemoteFunction({self._declaration.name or qualified_name(self.function)!r})"
+        return f"RemoteFunction({self.title!r})"
 
 
 def _declared(function: Any, settings: dict[str, Any], options: Options) -> DeclaredFunction[..., Any]:
@@ -351,7 +355,7 @@ def _default_client() -> Client:
 
 
 def _connect(host: str) -> Client:
-    """Connect as the program's latest client has, if there is one for this host: that may have needed keys."""
+    """Connect as the program's latest client has, if there is one for this host: it may have keys."""
     for other in reversed(open_sessions(host)):
         if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
             # The program may close its client at any time. Only a group from `start` ends with it.

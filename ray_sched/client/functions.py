@@ -10,16 +10,20 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
+from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
+from ray_sched.client.request_builders import build_arguments, check_consistency
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
 from ray_sched.pickling import by_value
+from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
+from ray_sched.wire import calls_pb2 as pb
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -90,6 +94,15 @@ def bind(name: str, signature: inspect.Signature, args: Any, keywords: Any) -> i
         raise TypeError(f"{name}() {error}") from None
 
 
+def header_for_schedule(name: str, options: Options, needs: ArgumentDependencies) -> pb.CallHeader:
+    """Return the header of a schedule's jobs. Raises BadMessageError."""
+    if options.key is not None or options.is_delayed:
+        raise BadMessageError(f"{title(name)!r}: the jobs of a schedule take neither key, delay_s nor at")
+    if needs.futures:
+        raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
+    return pb.CallHeader(name=name, options=options.of_job.message())
+
+
 class RemoteFunction(HasFunction, Generic[P, R]):
     """A function that runs on executors. Calling it returns a `Future` at once.
 
@@ -128,6 +141,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """The name under which the function is registered. Reading it registers the function if necessary."""
         name = self.of_client()._name
         return name if isinstance(name, str) else name.register()
+
+    @property
+    def title(self) -> str:
+        """Its name without a hash. Reading it registers nothing."""
+        if isinstance(self._name, str):
+            return title(self._name)
+        return self._name._public_name or qualified_name(self.function)
 
     @property
     def has_options(self) -> bool:
@@ -188,6 +208,62 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             step: Any = trace.add(self, args, keywords)
             return step  # type: ignore[no-any-return]
         return self.of_client()._call(args, keywords)
+
+    def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+        """Make a [job](jobs.md): a call that outlives this program. Return its future when it is on disk.
+
+        The program need not keep the future. Neither its end nor that of a `with` block waits for the job.
+
+        Raises:
+            RefusedError: The job was not accepted, for instance because the disk or the queue is full.
+            NotRunningError: There is no group to connect to.
+            TimedOutError: The group has not answered. It may have the job: with the option `key`, you can
+                safely try again.
+
+        Example:
+            ```python
+            job = square.enqueue(3)
+            assert client.future(job.id).result() == 9
+            ```
+        """
+        if tracing.current() is not None:
+            raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
+        remote = self.of_client()
+        client = remote._client
+        client.warn_unless_durable(stacklevel=3)
+        in_position = remote._in_position(args, keywords) if keywords else ()
+        name, options = remote._registered(), remote._options.of_job
+        if options.key is not None and isinstance(remote._name, Registration):
+            options = replace(options, fingerprint=remote._name.fingerprint)
+        return client.calls.call_function(
+            name,
+            args,
+            keywords,
+            options=options,
+            consistency=remote._consistency,
+            timeout_s=client.timeout_or_default(None),
+            in_position=in_position,
+            enqueues=True,
+        )
+
+    def for_schedule(
+        self, client: Session, args: Sequence[Any], keywords: dict[str, Any]
+    ) -> tuple[pb.CallHeader, bytes]:
+        """Return the header and the arguments of a schedule's jobs. Raises as `enqueue`, and TypeError."""
+        remote, needs = self.of_client(client), ArgumentDependencies()
+        in_position, name = remote._in_position(args, keywords), remote._registered()
+        arguments = build_arguments(
+            f"function {title(name)!r}", name, args, keywords, needs, False, in_position
+        )
+        header = header_for_schedule(name, remote._options, needs)
+        header.consistency = check_consistency(remote._consistency)
+        return header, arguments.SerializeToString()
+
+    def _registered(self) -> str:
+        """Return the name, when the group is known to have the function."""
+        name = self.name
+        self._client.check_function(name, self._register)
+        return name
 
     def stream(self: RemoteFunction[P, list[T]], /, *args: P.args, **keywords: P.kwargs) -> Stream[T]:
         """Call a generator on an executor, and return its items as they come.

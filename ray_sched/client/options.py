@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import datetime, timezone
+from functools import cached_property
 from typing import Any, Final, TypedDict
 
 from ray_sched.errors import BadMessageError
@@ -95,6 +96,10 @@ class Options:
     @property
     def is_delayed(self) -> bool:
         return self.delay_s is not None or self.at is not None
+
+    @cached_property
+    def of_job(self) -> Options:
+        return replace(self, detached=True)
 
     def changed(self, changes: Changes) -> Options:
         """Return these options with other values. Raises BadMessageError, and TypeError for other names."""

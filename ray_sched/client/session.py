@@ -7,6 +7,7 @@ import os
 import threading
 import time
 import uuid
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -29,6 +30,7 @@ from ray_sched.core.catalog.registry import (
     kinds_in,
 )
 from ray_sched.errors import (
+    BadMessageError,
     DagExistsError,
     FunctionNotFoundError,
     InvalidDagError,
@@ -42,6 +44,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.runtime import nesting
 from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
@@ -52,6 +55,8 @@ RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
 CREATE_RETRY_S: Final = 0.5
 """Pause before a DAG without room is created again."""
+RESTART_S: Final = 1.0
+"""No group stops and starts again in less time."""
 _Names = list[str]  # inside the class, `list` is a method
 
 
@@ -94,7 +99,13 @@ class Session:
         self.is_original = is_original
         self.has_only_ours = False
         """Whether the group had no original executor or store when this client connected."""
+        self.is_durable = False
+        """Whether the group kept jobs on disk when this client connected."""
+        self._has_warned = False
         self.calls = Calls(connection, kvs, is_original=is_original)
+        self.calls.needs.all_keys = self._keys_in_use
+        self._found_at: dict[str, float] = {}
+        """When the group last had each function, for `enqueue`."""
         self._registered_at: dict[tuple[int, str], float] = {}
         """For functions that expire, by the number of the renewal and the name."""
         self._host = connection.host
@@ -131,7 +142,7 @@ class Session:
     def _take_over(self, new: Any) -> None:
         """Use the connection of a new session from now on."""
         calls, before = new.calls, self._parents_calls
-        calls.shows_prints = before.shows_prints
+        calls.shows_prints, calls.needs.all_keys = before.shows_prints, self._keys_in_use
         calls.renewals.number, calls.renewals.by_name = before.renewals.number, before.renewals.by_name
         vars(self).update({name: getattr(new, name) for name in self._of_process()})
         del _sessions[new]
@@ -177,7 +188,7 @@ class Session:
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
         if is_constant:
-            self._registered_at[known] = now
+            self._on_registered(known, now)
 
     def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
         """Upload the source files that a function needs, unless that was done a short time ago."""
@@ -199,7 +210,16 @@ class Session:
             offer.start()
             self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)
             offer.join()
-            self._registered_at[known] = time.monotonic()
+            self._on_registered(known, time.monotonic())
+
+    def _on_registered(self, known: tuple[int, str], now: float) -> None:
+        self._registered_at[known] = now
+        self.calls.needs.add(FUNCTIONS + known[1])
+
+    def _keys_in_use(self) -> Iterable[str]:
+        """Return the keys of this client in the store that expire."""
+        since = time.monotonic() - EXPIRES_S
+        return {FUNCTIONS + name for (_, name), at in self._registered_at.copy().items() if at > since}
 
     def _is_registered(self, name: str) -> bool:
         return (
@@ -287,6 +307,37 @@ class Session:
                 renew()
         with contextlib.suppress(DagExistsError):  # another call was faster
             register()
+
+    def check_has_jobs(self) -> None:
+        if self.is_original:
+            raise BadMessageError("an original scheduler has neither jobs nor schedules: use `ray-sched up`")
+
+    def warn_unless_durable(self, stacklevel: int) -> None:
+        """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
+        self.check_has_jobs()
+        if not self.is_durable and not self._has_warned and nesting.home is None:
+            self._has_warned = True
+            warnings.warn(
+                "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
+                "setting kvs.path) to keep them on disk",
+                stacklevel=stacklevel,
+            )
+
+    def check_function(self, name: str, register: Callable[[], object] | None) -> None:
+        """Register a function again if the group was started anew without it. Raises FunctionNotFoundError.
+
+        Other calls find that out from their results, but nobody may ever read that of a job.
+        """
+        now = time.monotonic()
+        is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
+        if now < self._found_at.get(name, -RESTART_S) + RESTART_S or is_in_callback:
+            return
+        if not self._kvs.existing([FUNCTIONS + name]):
+            if (register := register or self.calls.renewals.by_name.get(name)) is None:
+                raise not_registered(name)
+            self.calls.renewals.begin(now)
+            register()
+        self._found_at[name] = now
 
     def timeout_or_default(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

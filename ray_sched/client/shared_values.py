@@ -2,7 +2,8 @@
 
 A value is in the key-value store. It is removed when its `Shared` object is gone, and all calls are done that
 were made while it existed. The Ingress removes the values of programs that have died. All others expire after
-a day, unless their program renews them.
+a day, unless their program renews them. The client leaves a value to the scheduler if a job or a schedule was
+made while it existed.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from ray_sched.blobs.shared_files import digest
+from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit
@@ -64,7 +66,9 @@ class SharedValues:
         kvs: KvsClient,
         program: str,
         unfinished: Callable[[], list[Future[Any]]],
+        needs: JobNeeds,
     ) -> None:
+        self._needs = needs
         self._connection = connection
         self._kvs = kvs
         self._program = program
@@ -79,6 +83,7 @@ class SharedValues:
         key = f"{SHARED_VALUES}{self._program}/{number}/{digest(value)}"
         self._kvs.put_expiring(key, value, EXPIRES_S)
         self._since[key] = next(Future.numbers)
+        self._needs.add(key)
         shared: Shared[Any] = Shared(key)
         when_unused(shared, lambda: self._remove_after(key, self._users(key)))
         if not number:
@@ -86,11 +91,14 @@ class SharedValues:
             self._connection.call_later(RENEW_S, self._renew)
         return shared
 
+    def keys(self) -> list[str]:
+        return [*self._since]
+
     def close(self) -> None:
         """Remove the values that no call can use."""
         with contextlib.suppress(RaySchedError):
-            for key in [*self._since]:
-                if not self._users(key):
+            for key, since in self._since.copy().items():
+                if since > self._needs.last_job and not self._users(key):
                     self._kvs.remove(key)
         self._since.clear()
 
@@ -100,7 +108,7 @@ class SharedValues:
     def _remove_after(self, key: str, users: list[Future[Any]]) -> None:
         if left := [future for future in users if not future.done()]:
             self._connection.call_later(CHECK_S, partial(self._remove_after, key, left))
-        elif self._since.pop(key, None) is not None:
+        elif self._since.pop(key, -1) > self._needs.last_job:
             self._kvs.remove_future(key)
 
     def _renew(self) -> None:

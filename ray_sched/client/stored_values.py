@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
 from ray_sched.client.session import OfProcess, Session
@@ -26,7 +27,12 @@ class StoredValues(Session):
     ) -> None:
         super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
         self.state = State(kvs, lambda: self)
-        self._shared = SharedValues(connection, kvs, self.calls.program, self.calls.unfinished)
+        self._shared = SharedValues(
+            connection, kvs, self.calls.program, self.calls.unfinished, self.calls.needs
+        )
+
+    def _keys_in_use(self) -> Iterable[str]:
+        return [*super()._keys_in_use(), *self._shared.keys()]
 
     def _after_fork(self) -> None:
         super()._after_fork()
@@ -36,7 +42,7 @@ class StoredValues(Session):
         """Upload a value once, and return an object that stands for it in calls.
 
         Functions get the value in its place, and type checkers take it for the value. The value is kept as
-        long as this object, or a call that uses it, exists.
+        long as this object, or a call or job that may use it, exists.
 
         Raises:
             BadMessageError: The value cannot be pickled.

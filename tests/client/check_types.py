@@ -37,6 +37,29 @@ async def check(client: ray_sched.Client) -> None:
     assert conect
 
 
+@ray_sched.function
+def send_mail(order: int, urgent: bool = False) -> str:
+    return f"{order} {urgent}"
+
+
+@ray_sched.function(retries=5, delay_s=1, name="fetch", executor="gpu")
+async def fetch_page(url: str) -> bytes:
+    return url.encode()
+
+
+def check_jobs(client: ray_sched.Client) -> None:
+    assert_type(send_mail(17).result(), str)
+    assert_type(send_mail.enqueue(17, urgent=True), ray_sched.Future[str])
+    assert_type(fetch_page.options(lock="a", limit="b").enqueue("url").result(), bytes)
+    assert_type(client.dag(lambda: send_mail(1)).enqueue(), ray_sched.Future[str])
+    assert_type(client.jobs(state="failed")[0].attempts, int)
+    assert_type(client.schedules(), list[ray_sched.Schedule])
+    client.schedule("nightly", send_mail, "30 2 * * *", args=(17,), timezone="Europe/Berlin")
+    send_mail.enqueue("17")  # type: ignore[arg-type]  # pyright: ignore
+    send_mail.options(at="noon")  # type: ignore[arg-type]  # pyright: ignore
+    ray_sched.function(retry=3)  # type: ignore[call-overload]  # pyright: ignore
+
+
 async def check_generators(client: ray_sched.Client) -> None:
     @client.function
     def tokens(prompt: str) -> Iterator[str]:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import cloudpickle
 
+from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
@@ -23,7 +24,7 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
 
 SMALL_BYTES: Final = 4096
-_ALONE: Final = CONSTANTS | {Future, Shared, CloudburstReference}
+_ALONE: Final = CONSTANTS | {Future, JobFuture, Shared, CloudburstReference}
 """Arguments that cannot change, or that stand for another value."""
 _DATA: Final = CONSTANTS | {list, tuple, dict, set, frozenset}
 _WITHOUT_STATE: Final = (str, bytes, tuple, frozenset, type, ModuleType, CodeType, enum.Enum, Future)

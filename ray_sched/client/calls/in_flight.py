@@ -7,6 +7,7 @@ could not run because the group was started anew and lacks its function.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import random
 import threading
@@ -91,6 +92,9 @@ class InFlight:
             return
         if call.dependencies.futures and not self._has_inputs(call):
             return
+        if not call.wants_result:
+            self._hand_over(call)
+            return
         call.sent_at, call.is_accepted = time.monotonic(), False
         self.sent[future.id] = call
         try:
@@ -121,7 +125,7 @@ class InFlight:
         call.arguments += results
         self.send(call)
 
-    def start(self, call: OpenCall) -> None:
+    def _hand_over(self, call: OpenCall) -> None:
         """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
         call, if it has the same key. Raises NotRunningError."""
 
@@ -129,10 +133,13 @@ class InFlight:
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
-                self.fail(call, error)
+                if not self._waits_for_inputs(call, error):
+                    self.fail(call, error)
             else:
                 self._finish(call, id.encode())
 
+        if call.inputs:  # they may wait for their message
+            self.batches.send()
         self.batches.send_alone(call, on_reply)
 
     def send_many(self, calls: list[OpenCall]) -> None:
@@ -223,12 +230,20 @@ class InFlight:
         except RaySchedError as error:
             if isinstance(error, QueueFullError) and call.waits_for_room:
                 self._send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
-            elif isinstance(error, UnknownInputError) and call.dependencies.futures:
-                call.dependencies.refusals += 1
-                call.dependencies.must_wait = True
-                self._send_later(call, 0.0)
-            elif not (isinstance(error, NoSuchDagError) and self._renew(call, is_new=False)):
+            elif not (
+                self._waits_for_inputs(call, error)
+                or (isinstance(error, NoSuchDagError) and self._renew(call, is_new=False))
+            ):
                 self.fail(call, error)
+
+    def _waits_for_inputs(self, call: OpenCall, error: RaySchedError) -> bool:
+        """Send a refused call again with the values of its inputs, if the scheduler lacks one of them."""
+        if not isinstance(error, UnknownInputError) or not call.dependencies.futures:
+            return False
+        call.dependencies.refusals += 1
+        call.dependencies.must_wait = True
+        self._send_later(call, 0.0)
+        return True
 
     def replace_files(
         self, call: OpenCall, on_refused: Callable[[list[bytes] | RaySchedError], None]
@@ -271,6 +286,16 @@ class InFlight:
         if any(reply[1:]):
             response_in(reply, what)
         return parse(pb.CallStates, reply[0]).states.get(name, "")
+
+    def watch(self, call: OpenCall) -> None:
+        """Ask for the result of a call that the scheduler has accepted, without waiting for its reply."""
+        future, call.is_accepted = call.future, True
+        if (known := self.sent.setdefault(future.id, call)) is not call:
+            known.future.add_done_callback(partial(_pass_on, future))
+            return
+        self._resume([future.id])
+        with contextlib.suppress(NotRunningError):  # `close` ends the future
+            self.answers.on_sent(time.monotonic())
 
     def _lookup(self, names: Sequence[str], watch: bool, resumes: bool = False) -> list[bytes]:
         caller, reply_to = (self._caller, self._connection.reply_to) if watch else ("", "")
@@ -463,6 +488,19 @@ class InFlight:
     def _fail_all(self, reason: str) -> None:
         for call in [*self.sent.values()]:
             self.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
+
+
+def _pass_on(to: Future[Any], ended: Future[Any]) -> None:
+    """End a second future of the same call."""
+    if to.done():
+        return
+    if ended.cancelled():
+        concurrent.futures.Future.cancel(to)
+        to.set_running_or_notify_cancel()
+    elif ended._exception is not None:
+        to.set_exception(ended._exception)
+    else:
+        to.set_result(ended._result)
 
 
 def _may_be_error(result: bytes) -> bool:

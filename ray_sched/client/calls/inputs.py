@@ -5,6 +5,7 @@ the program has already go into the message. A call waits here until all its fut
 
 - the group has original programs, or the call has a key or a continuation: these need the values;
 - a future belongs to another client, or its call waits here, too;
+- it is enqueued, and an input is no job: that one would not outlive the group;
 - the scheduler has refused it, because it does not have an input.
 """
 
@@ -18,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
 from ray_sched.errors import ExecutionError
@@ -37,7 +39,8 @@ def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: obje
     ids, results = [], {}
     for name, future in needs.futures.items():
         call = sent.get(name)
-        if (call is not None and call.future is future) or _is_at_scheduler(name, future, owner):
+        is_open = (call is not None and call.future is future) or _is_unwatched_job(name, future)
+        if is_open or _is_at_scheduler(name, future, owner):
             ids.append(name)
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
             results[name] = result
@@ -45,6 +48,14 @@ def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: obje
             return None
     needs.futures = {name: needs.futures[name] for name in ids}
     return ids, cb.Arguments(inputs=results).SerializeToString() if results else b""
+
+
+def only_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
+    """Let a call wait here, and get the values, unless its open and large inputs are jobs."""
+    for name, future in needs.futures.items():
+        is_job = isinstance(future, JobFuture) or ((call := sent.get(name)) and call.options.detached)
+        if not is_job and future.at_hand is None:
+            needs.must_wait, needs.refusals = True, 2
 
 
 def resolved(needs: ArgumentDependencies, owner: object) -> Found:
@@ -110,6 +121,10 @@ def _later(function: Callable[[], None], in_thread: bool) -> None:
         except RuntimeError:  # the program ends
             pass
     function()
+
+
+def _is_unwatched_job(name: str, future: Future[Any]) -> bool:
+    return isinstance(future, JobFuture) and not future.is_watched and future.id == name
 
 
 def _is_at_scheduler(name: str, future: Future[Any], owner: object) -> bool:

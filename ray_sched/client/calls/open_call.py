@@ -27,7 +27,7 @@ class OpenCall:
     waits_for_room = True
     """Send the call again while the scheduler's queue is full."""
     wants_result = True
-    """If not, its future ends when the call is accepted: see `InFlight.start`."""
+    """If not, its future ends when the call is accepted: see `InFlight._hand_over`."""
     has_files = False
     """Whether the scheduler has arguments for it that are in files of this program."""
     is_renewed = False

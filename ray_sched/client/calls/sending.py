@@ -9,6 +9,7 @@ import contextlib
 import contextvars
 import itertools
 import logging
+import math
 import os
 import time
 import uuid
@@ -20,6 +21,7 @@ from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls import inputs
 from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
 from ray_sched.client.calls.in_flight import MAX_NAMES, InFlight, not_found
+from ray_sched.client.calls.job_calls import JobFuture, JobNeeds
 from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.calls.renewal import Register
@@ -38,7 +40,7 @@ from ray_sched.client.transport.presence import Presence, at_exit, ends_normally
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.config import SchedulerConfig
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.call import DONE, SENT
+from ray_sched.core.calls.call import DONE, SENT, header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.errors import BadMessageError, CallCancelledError, NotRunningError, RaySchedError
 from ray_sched.kvs.client import KvsClient
@@ -74,6 +76,7 @@ class Calls:
         self.has_only_ours = False
         """As `Session.has_only_ours`."""
         self._is_near = self.large_values.in_files
+        self.needs = JobNeeds(connection)
         self.renewals, self.batches = self._open.renewals, self._open.batches
         self._for_futures = connection.host, self._receive_until, self._cancel, self._is_running
         self._numbers = itertools.count(1)
@@ -108,9 +111,10 @@ class Calls:
         items: Items | None = None,
         function: bytes = b"",
         in_position: Sequence[str] = (),
+        enqueues: bool = False,
     ) -> Future[Any]:
-        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`, and
-        for `in_position` see `build_arguments`.
+        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`, for
+        `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`.
 
         Raises BadMessageError, NotRunningError.
         """
@@ -122,17 +126,12 @@ class Calls:
             call.header += pb.CallHeader(result_key=response_key).SerializeToString()
         if keywords and self._is_original and len(in_position) < len(keywords):
             raise BadMessageError(f"{future.what}: an original scheduler takes no keyword arguments")
-        given = None if keywords or options.key else small_arguments(args)
+        given: bytes | Given | None = None if keywords or options.key else small_arguments(args)
         if given is None:
             call.dependencies = ArgumentDependencies()
             shares = self.large_values.may_use_files(options, bool(future.key))
-            return self._start(
-                call,
-                build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position),
-                options,
-                items,
-            )
-        return self._start(call, given, options, items)
+            given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
+        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options, items)
 
     def call_many(
         self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
@@ -159,6 +158,8 @@ class Calls:
             call.options, call.context = options, context
         if not self._has_called:
             self._on_first_call()
+        if options.detached:
+            self.needs.send(self.program_of_jobs(), name)
         self._open.send_many(calls)
         return futures
 
@@ -174,8 +175,9 @@ class Calls:
         client_id: str = "",
         timeout_s: float,
         register: Register | None = None,
+        enqueues: bool = False,
     ) -> Future[Any]:
-        """Call a DAG. For `register` see `OpenCall`. Raises BadMessageError, NotRunningError."""
+        """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same."""
         future = self._future(f"DAG {title(check_name('a DAG', name))!r}", output_key, options)
         call = OpenCall(future, self._header(name, True, options, consistency, b""), b"", timeout_s, register)
         call.dependencies = ArgumentDependencies()
@@ -188,9 +190,8 @@ class Calls:
                 depth=nesting.depth_of_calls(), reply_to=self._caller and self._connection.reply_to,
             )  # fmt: skip
         shares = continuation is None and self.large_values.may_use_files(options, bool(future.key))
-        return self._start(
-            call, build_dag_call(name, args, call.dependencies, continuation, following, shares), options
-        )
+        given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
+        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
 
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
@@ -310,10 +311,45 @@ class Calls:
             given = given.SerializeToString()
             call.future.argument_bytes = len(given) + call.dependencies.size
         call.arguments = given
-        if call.wants_result:
-            self._open.send(call)
+        if call.options.detached and not self._is_original:
+            self.needs.send(call.future.id[:ID_LENGTH], header_of(call.header).name)
+        self._open.send(call)
+
+    # --- jobs ---
+
+    def program_of_jobs(self) -> str:
+        """Return the program with whose id the jobs of this thread begin."""
+        return detached(nesting.program_of_calls() or self.program)
+
+    def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
+        """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
+        call.wants_result = False
+        inputs.only_jobs(call.dependencies, self._open.sent)
+        accepted = self._start(call, given, options)
+        if self._connection.is_in_callback():
+            self._connection._is_done(accepted, math.inf)
+        return self.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
+
+    def future_of_job(self, what: str, id: str, timeout_s: float) -> Future[Any]:
+        """Return the future of a job that the scheduler has."""
+        future: JobFuture[Any] = JobFuture(what, id, None, *self._for_futures)
+        future.defer(partial(self._watch, timeout_s), partial(self._ending_s, timeout_s))
+        return future
+
+    def _watch(self, timeout_s: float, future: Future[Any]) -> None:
+        if self._connection.is_closed or os.getpid() != self._pid:
+            reason = f"use client.future({future.id!r}) for the result of {future.what}"
+            future.set_exception(
+                NotRunningError(f"the job's client is closed, or in another process: {reason}")
+            )
         else:
-            self._open.start(call)
+            self._open.watch(OpenCall(future, b"", b"", timeout_s, None))
+
+    def _ending_s(self, timeout_s: float, id: str) -> float:
+        with contextlib.suppress(RaySchedError):
+            if not self._connection.is_in_callback() and self._open.state_of(id, timeout_s) in ("", DONE):
+                return timeout_s
+        return 0.0
 
     # --- for futures ---
 
@@ -400,8 +436,10 @@ class Calls:
         return call.future
 
     def unfinished(self) -> list[Future[Any]]:
-        """Return the futures of this client's calls that are not done."""
-        return list(self._open.unfinished)
+        """Return the futures of this client's calls that are not done, without delayed jobs."""
+        return [
+            future for future, call in self._open.unfinished.copy().items() if not call.options.is_delayed
+        ]
 
     # --- the end ---
 
@@ -502,6 +540,10 @@ def _check_for_original(name: str, options: Options) -> None:
         raise BadMessageError(f"{title(name)!r}: an original scheduler has no kinds of executors")
     if options.time_limit_s is not None or options.key is not None:
         raise BadMessageError(f"{title(name)!r}: an original scheduler supports neither time_limit_s nor key")
+    if options.is_delayed or options.limit is not None or options.lock is not None:
+        raise BadMessageError(
+            f"{title(name)!r}: an original scheduler supports no delay_s, at, limit or lock"
+        )
 
 
 @lru_cache(maxsize=1024)

@@ -1,0 +1,107 @@
+"""What a client does for jobs besides sending them: it names what they need, and forgets them.
+
+A client keeps nothing of a job from `enqueue`. The job's future asks for the result when it is first used.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures._base import PENDING
+from typing import Any, Final, TypeVar
+
+from ray_sched.client.future import Future
+from ray_sched.client.transport.connection import Connection
+from ray_sched.code import sources
+from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, is_private
+from ray_sched.errors import RaySchedError
+from ray_sched.wire import jobs_pb2, ports
+from ray_sched.wire.message_types import USES
+
+R = TypeVar("R")
+
+REPEAT_S: Final = 3600.0
+"""After this time, the next job names all keys again."""
+REPLY_S: Final = 60.0
+MAX_KEYS: Final = 1000
+"""In one message."""
+
+
+class JobNeeds:
+    """Names the keys of the store that a client's jobs may need: see `Uses` in jobs.proto. Thread-safe."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.all_keys: Callable[[], Iterable[str]] = tuple
+        """Returns the keys that the client uses now. They include those that it has given to `add`."""
+        self.last_job = -1
+        """A `Future.number` from when the latest job or schedule was made."""
+        self._connection = connection
+        self._keys: list[str] = []
+        self._known: set[str] = set()
+        self._sent: dict[str, int] = {}
+        """How many of the keys were named for each program. An executor's client makes jobs for many."""
+        self._repeat_at = 0.0
+        self._lock = threading.RLock()
+
+    def add(self, key: str) -> None:
+        with self._lock:
+            if key not in self._known and time.monotonic() < self._repeat_at:
+                self._known.add(key)
+                self._keys.append(key)
+
+    def send(self, program: str, function: str) -> None:
+        """Name the new keys before a job or schedule of this function. Raises NotRunningError."""
+        self.last_job = next(Future.numbers)
+        with self._lock:
+            if (now := time.monotonic()) >= self._repeat_at:
+                self._keys, self._sent, self._repeat_at = [*self.all_keys()], {}, now + REPEAT_S
+                self._known = {*self._keys}
+            if is_private(function):  # on an executor, another client may have registered it
+                self.add(FUNCTIONS + function)
+                if sources.given is not None and sources.given.digest:
+                    self.add(FUNCTIONS + PROGRAM + sources.given.digest)
+            for start in range(self._sent.get(program, 0), len(self._keys), MAX_KEYS):
+                uses = jobs_pb2.Uses(program=program, keys=self._keys[start : start + MAX_KEYS])
+                parts = [uses.SerializeToString(), USES]
+                self._connection.send_request(
+                    ports.FUNCTION_CALL, parts, "keep keys", REPLY_S, self._on_reply
+                )
+            self._sent[program] = len(self._keys)
+
+    def repeat(self) -> None:
+        """Let the next job name all keys: a request may have been lost."""
+        self._repeat_at = 0.0
+
+    def _on_reply(self, reply: list[bytes] | RaySchedError) -> None:
+        if isinstance(reply, RaySchedError) or any(reply[1:]):
+            self.repeat()
+
+
+class JobFuture(Future[R]):
+    """The future of a call that the scheduler has, and that the client does not wait for.
+
+    Every use of a future reads `_state`, also that by `concurrent.futures.wait`. The first one calls `watch`.
+    """
+
+    def defer(self, watch: Callable[[Future[Any]], None], ending_s: Callable[[str], float]) -> None:
+        """`ending_s` returns how long to wait for the result of an id: 0 unless the call has ended."""
+        self._watch, self._ending_s = watch, ending_s
+        del self._state
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "_state":
+            raise AttributeError(f"a future has no attribute {name!r}")
+        vars(self).setdefault(name, PENDING)
+        if (watch := vars(self).pop("_watch", None)) is not None:
+            watch(self)
+        return self._state
+
+    @property
+    def is_watched(self) -> bool:
+        return "_watch" not in vars(self)
+
+    def done(self, timeout_s: float = 0.0) -> bool:
+        if not self.is_watched:  # the call may have ended long ago
+            timeout_s = max(timeout_s, self._ending_s(self.id))
+        return super().done(timeout_s)

@@ -1,0 +1,145 @@
+"""Jobs in the client, with a played Ingress."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import gc
+import warnings
+import weakref
+from datetime import datetime
+from typing import Any
+
+import pytest
+
+from ray_sched.client.client import Client
+from ray_sched.client.functions import RemoteFunction
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.catalog.registry import FUNCTIONS
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, NotRunningError, RefusedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.serialization.values import dumps
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import refusal
+from tests.client.conftest import FakeIngress
+from tests.waiting import WAIT_S, eventually
+
+
+@pytest.fixture
+def mail(ingress: FakeIngress, kvs: KvsClient) -> RemoteFunction[..., Any]:
+    ingress.client.is_durable = True
+    kvs.put_bytes(FUNCTIONS + "mail", b"code")
+    return RemoteFunction(ingress.client, "mail")
+
+
+def test_the_client_keeps_nothing_of_a_job(ingress: FakeIngress, mail: Any) -> None:
+    job = mail.options(delay_s=60).enqueue(17)
+    call = ingress.next_call()
+    assert (call.id, call.header.options.detached, call.header.options.delay_s) == (job.id, True, 60)
+    dropped = weakref.ref(job)
+    del job
+    assert dropped() is None
+    assert not ingress.client.calls._open.sent
+    assert not ingress.client.calls._open.unfinished
+
+
+def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(ingress: FakeIngress, mail: Any) -> None:
+    job, call = mail.enqueue(17), ingress.next_call()
+    assert not ingress.lookups
+    assert not concurrent.futures.wait([job], 0).done
+    eventually(lambda: ingress.lookups)
+    twin = ingress.client.calls.future_of_job("mail", job.id, WAIT_S)
+    assert not twin.done()
+    ingress.send_result(call, dumps("sent"))
+    assert job.result(WAIT_S) == twin.result(WAIT_S) == "sent"
+
+
+def test_a_job_that_ended_long_ago_is_done_at_once(ingress: FakeIngress, mail: Any, kvs: KvsClient) -> None:
+    job = mail.enqueue(17)
+    ingress.states.clear()
+    kvs.put_bytes(ONCE + job.id, dumps("sent"))
+    assert job.done()
+    assert job.result(0) == "sent"
+
+
+def test_a_job_names_other_jobs_as_inputs_and_waits_for_plain_calls(ingress: FakeIngress, mail: Any) -> None:
+    ingress.client.calls.has_only_ours = True
+    first = mail.options(delay_s=60).enqueue(1)
+    mail.enqueue(first, [first])
+    plain = mail(2)
+    _, second, third = (ingress.next_call() for _ in range(3))
+    assert cb.Arguments.FromString(second.arguments).values[0].input == first.id
+    assert not ingress.lookups
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        enqueued = pool.submit(mail.enqueue, plain)
+        eventually(lambda: plain.has_callbacks)
+        assert not ingress.has_calls
+        ingress.send_result(third, dumps("sent"))
+        enqueued.result(WAIT_S)
+    assert cb.Arguments.FromString(ingress.next_call().arguments).inputs == {plain.id: dumps("sent")}
+
+
+def test_a_refusal_is_raised(ingress: FakeIngress, mail: Any) -> None:
+    ingress.refusal = refusal(RefusedError("the disk is full"))
+    with pytest.raises(RefusedError, match="the disk is full"):
+        mail.enqueue(17)
+    with pytest.raises(FunctionNotFoundError):
+        RemoteFunction(ingress.client, "missing").enqueue()
+
+
+def test_the_end_of_a_with_block_waits_for_no_delayed_job(ingress: FakeIngress, mail: Any) -> None:
+    with ingress.client:
+        jobs = [mail.options(delay_s=60)(1), mail.options(delay_s=60).enqueue(2)]
+    assert {*ingress.states} == {job.id for job in jobs}
+    assert all(isinstance(job.exception(0), NotRunningError) for job in jobs)
+
+
+def test_only_the_first_job_warns_of_a_group_without_a_file(ingress: FakeIngress, mail: Any) -> None:
+    ingress.client.is_durable = False
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        mail.enqueue(1)
+        mail.enqueue(2)
+    assert [(each.filename, "--kvs-path" in str(each.message)) for each in caught] == [(__file__, True)]
+
+
+def test_what_a_job_may_need_is_named_once_and_stays(ingress: FakeIngress, mail: Any, kvs: KvsClient) -> None:
+    client = ingress.client
+    private = client.function(lambda: 1).name
+    used: Any = client.share("used")
+    job = mail.enqueue(used)
+    mail.enqueue(used)
+    later: Any = client.share("later")
+    keys = used.key, later.key
+    assert {each.program for each in ingress.uses} == {program_of(job.id)}
+    named = [key for each in ingress.uses for key in each.keys]
+    assert named.count(FUNCTIONS + private) == named.count(used.key) == 1
+    del used, later
+    gc.collect()
+    eventually(lambda: keys[1] not in kvs.existing(keys))
+    client.close()
+    assert kvs.existing(keys) == [keys[0]]
+
+
+def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail: Any) -> None:
+    client = ingress.client
+    with pytest.raises(BadMessageError, match="neither key, delay_s nor at"):
+        client.schedule("a", mail.options(key="k"), "* * * * *")
+    with pytest.raises(BadMessageError, match="no future"):
+        client.schedule("a", mail, "* * * * *", args=(mail(1),))
+    with pytest.raises(BadMessageError, match="as a tuple"):
+        client.schedule("a", mail, "* * * * *", args="text")
+    with pytest.raises(TypeError, match="missing a required argument"):
+        client.schedule("a", lambda x: x, "* * * * *")
+    with pytest.raises(BadMessageError, match="use waiting, running"):
+        client.jobs(state="lost")
+    with pytest.raises(BadMessageError, match="time zone"):
+        client.jobs(since=datetime(2030, 1, 1))
+
+
+def test_an_original_scheduler_refuses_jobs_in_words(client: Client) -> None:
+    remote: Any = RemoteFunction(client, "mail")
+    calls = [remote.options(delay_s=1), remote.options(limit="a"), remote.options(lock="a")]
+    for refused in (*calls, remote.enqueue, client.jobs, client.schedules):
+        with pytest.raises(BadMessageError, match="an original scheduler"):
+            refused()
