@@ -18,7 +18,7 @@ import click
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import is_program
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import RaySchedError, RefusedError
 from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
@@ -259,6 +259,62 @@ def cancel(id: str, host: str | None, keys: Path | None) -> None:
         click.echo(f"{id} is cancelled.")
     else:
         click.echo(f"{id} is being stopped, if it still runs.")
+
+
+@main.command()
+@click.option(
+    "--state",
+    type=click.Choice(["waiting", "running", "done", "failed", "cancelled"]),
+    help="Only the jobs in this state.",
+)
+@click.option("--function", metavar="NAME", help="Only the jobs of this function or DAG.")
+@_host
+@_keys
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
+def jobs(state: str | None, function: str | None, host: str | None, keys: Path | None, as_json: bool) -> None:
+    """List jobs, the oldest first. Times are local."""
+    from ray_sched.cli import job_lists
+
+    with _connect(host, keys) as client:
+        for text in job_lists.of_jobs(client.iter_jobs(state=state, function=function), as_json):
+            click.echo(text)
+
+
+@main.command()
+@click.argument("ids", metavar="ID...", nargs=-1, required=True)
+@_host
+@_keys
+def retry(ids: Sequence[str], host: str | None, keys: Path | None) -> None:
+    """Run failed jobs again, with their latest code and all their retries.
+
+    `ray-sched jobs --state failed` lists their ids. The command does not wait for the jobs.
+    """
+    exit_code = 0
+    with _connect(host, keys) as client:
+        for id in ids:
+            try:
+                client.retry(id)
+                click.echo(f"{id} runs again.")
+            except RefusedError as error:
+                click.echo(f"ray-sched: {error}", err=True)
+                exit_code = 1
+    sys.exit(exit_code)
+
+
+@main.command()
+@_host
+@_keys
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each schedule.")
+def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
+    """List schedules. Times are local.
+
+    SKIPPED counts the times that made no job, because the job before had not ended.
+    """
+    from ray_sched.cli import job_lists
+
+    with _connect(host, keys) as client:
+        for text in job_lists.of_schedules(client.schedules(), as_json):
+            click.echo(text)
 
 
 @main.command()

@@ -1,0 +1,63 @@
+"""The output of `ray-sched jobs` and `ray-sched schedules`."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from typing import Final, TypeVar
+
+from ray_sched.client.jobs import Job, Schedule
+
+T = TypeVar("T", Job, Schedule)
+
+MEASURED_ROWS: Final = 1000
+"""The first rows decide the widths of the columns. The others are printed as they come."""
+MAX_ERROR: Final = 200
+
+
+def of_jobs(jobs: Iterable[Job], as_json: bool) -> Iterator[str]:
+    head = "JOB", "FUNCTION", "STATE", "ATTEMPTS", "ACCEPTED", "DUE", "ENDED", "ERROR"
+    return map(_json, jobs) if as_json else _table("jobs", head, _job_row, jobs)
+
+
+def of_schedules(schedules: Iterable[Schedule], as_json: bool) -> Iterator[str]:
+    head = "SCHEDULE", "FUNCTION", "CRON", "TIME ZONE", "NEXT", "LAST", "LAST JOB", "SKIPPED"
+    return map(_json, schedules) if as_json else _table("schedules", head, _schedule_row, schedules)
+
+
+def _job_row(job: Job) -> Sequence[str]:
+    times = job.accepted_at, job.due_at if job.state == "waiting" else None, job.ended_at
+    error = " ".join((job.error or "-").split())[:MAX_ERROR]
+    return job.id, job.function, job.state, str(job.attempts), *map(_local, times), error
+
+
+def _schedule_row(each: Schedule) -> Sequence[str]:
+    skipped = f"{each.skipped}, last {_local(each.skipped_at)}" if each.skipped else "0"
+    times = _local(each.next_at), _local(each.last_at)
+    return each.name, each.function, each.cron, each.timezone, *times, each.last_job or "-", skipped
+
+
+def _local(time: datetime | None) -> str:
+    return "-" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S}"
+
+
+def _json(item: Job | Schedule) -> str:
+    return json.dumps(asdict(item), default=datetime.isoformat)
+
+
+def _table(
+    what: str, head: Sequence[str], row_of: Callable[[T], Sequence[str]], items: Iterable[T]
+) -> Iterator[str]:
+    rows: Iterator[list[str]] = (
+        [cell if cell.isprintable() else repr(cell) for cell in row] for row in map(row_of, items)
+    )
+    first = [*itertools.islice(rows, MEASURED_ROWS)]
+    if not first:
+        yield f"No {what}."
+        return
+    widths = [max(map(len, column)) for column in zip(head, *first, strict=True)]
+    for row in itertools.chain([head], first, rows):
+        yield "  ".join(map(str.ljust, row, widths)).rstrip()
