@@ -15,6 +15,8 @@ from ray_sched.web.problems import ProblemError
 
 HEADERS: Final = "ray_sched.headers"
 """Where the scope has a request's headers as a dictionary, which is much faster than Starlette's."""
+HEALTH: Final = "/healthz"
+"""The only path that needs no token. Load balancers ask for it, with any Host header."""
 _HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; "
@@ -57,8 +59,9 @@ class Access:
             await send(message)
 
         try:
-            self._check_origin(headers)
-            sets_cookie = self._check_token(scope["query_string"], headers)
+            if scope["path"] != HEALTH:
+                self._check_origin(headers)
+                sets_cookie = self._check_token(scope["query_string"], headers)
         except ProblemError as problem:
             extra = {"WWW-Authenticate": "Bearer"} if problem.status == 401 else None
             await problem.response(extra)(scope, receive, send_safely)

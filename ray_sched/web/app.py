@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from google.protobuf.message import Message
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -22,17 +23,19 @@ from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
-from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
+from ray_sched.runtime.remote_errors import title
 from ray_sched.web import recent_calls
-from ray_sched.web.access import HEADERS, Access
+from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function_call, is_set, state_of
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
+from ray_sched.wire import jobs_pb2
 
 _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
@@ -43,6 +46,9 @@ _LIMIT: Final = 1000
 _CANCEL_S: Final = 30.0
 """Time that a request waits for the end of the call that it cancels."""
 _OPEN: Final = (WAITING, RUNNING)
+
+_PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS)
+"""Those of a call."""
 
 _LAST: Final = "last"
 """The id of a call's last event."""
@@ -60,11 +66,15 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/dags/{name:path}", pages.call_dag, methods=["POST"]),
         Route("/dags/{name:path}", pages.delete_dag, methods=["DELETE"]),
         Route("/calls/{id:path}/events", pages.call_events),
+        Route("/calls/{id:path}/retry", pages.retry, methods=["POST"]),
         Route("/calls/{id:path}", pages.call_state, methods=["GET"]),
         Route("/calls/{id:path}", pages.cancel_call, methods=["DELETE"]),
         Route("/api/live", pages.live),
         Route("/api/calls", pages.recent_calls),
         Route("/api/calls/{id:path}", pages.recent_call),
+        Route("/api/jobs", pages.jobs),
+        Route("/api/schedules", pages.schedules),
+        Route(HEALTH, pages.health),
         Route("/metrics", pages.metrics),
         Route("/openapi.json", pages.openapi),
         Route("/docs", pages.docs),
@@ -109,6 +119,8 @@ class _Pages:
         self._report = ""
         self._reported_at = 0.0
         self._lock = asyncio.Lock()
+        self._health: asyncio.Future[bool] | None = None
+        self._health_at = 0.0
 
     # --- for programs ---
 
@@ -204,6 +216,19 @@ class _Pages:
             state = await self._state(call_id)
         return JSONResponse(state)
 
+    async def retry(self, request: Request) -> Response:
+        call_id = request.path_params["id"]
+        await self._ask(self._calls.jobs.retry, call_id)
+        return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
+
+    async def health(self, request: Request) -> Response:
+        """Anybody may ask, so requests share one question to the Ingress in a second."""
+        now = time.monotonic()
+        if self._health is None or (self._health.done() and now - self._health_at > _PERIOD_S):
+            self._health, self._health_at = asyncio.ensure_future(self._ask(self._view.takes_calls)), now
+        takes_calls = await asyncio.shield(self._health)
+        return JSONResponse({"takes_calls": takes_calls}, 200 if takes_calls else 503)
+
     async def metrics(self, request: Request) -> Response:
         found = await self._ask(self._view.samples)
         samples = [sample for own in found.values() for sample in own]
@@ -258,6 +283,19 @@ class _Pages:
             raise ProblemError(404, f"no call {request.path_params['id']!r} is remembered")
         return JSONResponse(found)
 
+    async def jobs(self, request: Request) -> Response:
+        query = request.query_params
+        limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
+        wanted = jobs_pb2.ListJobs(state=query.get("state"), newest_first=True, limit=limit)
+        try:
+            page = await self._ask(self._calls.jobs.page, wanted)
+        except BadMessageError as error:
+            raise ProblemError(422, str(error)) from None
+        return JSONResponse({"jobs": [*map(_fields, page.jobs)], "has_more": bool(page.next_page)})
+
+    async def schedules(self, request: Request) -> Response:
+        return JSONResponse({"schedules": [*map(_fields, await self._ask(self._calls.jobs.schedules))]})
+
     async def delete_dag(self, request: Request) -> Response:
         await self._calls.delete_dag(request.path_params["name"])
         return Response(status_code=204)
@@ -296,10 +334,13 @@ def _may_hide_body(request: Request) -> bool:
 
 
 def _waiting(request: Request) -> tuple[bool, float | None]:
-    """Return whether the request waits for the result, and for how long."""
+    """Return whether the request waits for the result, and for how long. Raises ProblemError."""
     if not request.scope["query_string"]:
         return True, None
     query = request.query_params
+    for name in query:
+        if name not in _PARAMETERS and name != "token":
+            raise ProblemError(400, f"there is no parameter {name[:100]!r}: use {', '.join(_PARAMETERS)}")
     waits = query.get("wait", "true").lower()
     if waits not in ("true", "false"):
         raise ProblemError(422, f"wait = {waits[:100]!r} is not allowed; it must be true or false")
@@ -317,12 +358,23 @@ def _options(request: Request) -> Options:
         if not 0 < len(key) <= MAX_KEY:
             raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
     query = request.query_params
-    given: dict[str, Any] = {
-        name: _number(query[name], name, each["minimum"], each["maximum"], each["type"] == "integer")
-        for name, each in CALL_OPTIONS.items()
-        if name in query
-    }
+    given = {name: _option(query[name], name, each) for name, each in CALL_OPTIONS.items() if name in query}
     return Options(key=key, **given) if given or key else DEFAULTS
+
+
+def _option(text: str, name: str, schema: Mapping[str, Any]) -> Any:
+    if schema["type"] != "string":
+        return _number(text, name, schema["minimum"], schema["maximum"], schema["type"] == "integer")
+    if not 0 < len(text) <= MAX_KEY:
+        raise ProblemError(422, f"give a {name} of 1 to {MAX_KEY} characters")
+    return text
+
+
+def _fields(message: Message) -> dict[str, Any]:
+    """Return a job or schedule for the page."""
+    found = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+    shown = {name: value for name, value in found.items() if not isinstance(value, bytes)}
+    return shown | {"function": title(found["function"])}
 
 
 def _number(text: str, name: str, least: float, most: float, is_whole: bool = False) -> float:

@@ -34,6 +34,13 @@ class GroupView:
         """Return each actor's status by role."""
         return self._ask("status", dict.fromkeys(self._roles(), ()))
 
+    def takes_calls(self) -> bool:
+        """Return whether the Ingress answers, and accepts calls."""
+        try:
+            return bool(self._ask_ingress("status").get("takes_calls"))
+        except NotRunningError:
+            return False
+
     def recent_calls(self, most: int) -> list[CallReport]:
         """As `IngressActor.recent_calls`. Raises NotRunningError if the Ingress does not answer."""
         found: list[CallReport] = self._ask_ingress("recent_calls", most)

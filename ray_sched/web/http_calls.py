@@ -13,7 +13,6 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, suppress
-from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response, StreamingResponse
@@ -21,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 
 from ray_sched.client.calls.sending import Calls
 from ray_sched.client.future import Future
+from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
@@ -195,6 +195,8 @@ class HttpCalls:
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
         self._calls.batches.is_for_server = True
+        self.jobs = JobRequests(self._connection, _REQUEST_S)
+        """Not for the thread of the event loop: its methods wait."""
 
     @property
     def kvs(self) -> KvsClient:
@@ -209,10 +211,10 @@ class HttpCalls:
     ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
-        A call that has not started after `timeout_s` seconds is cancelled, unless it has a key: other
-        requests may wait for it. Raises ProblemError.
+        A call that has not started after `timeout_s` seconds is cancelled, unless it is a job, or has a key:
+        other requests may wait for it. Raises ProblemError.
         """
-        if options.key is not None:
+        if options.key is not None or options.detached:
             future = self._send(call, options)
             if not await is_set(end_of(future), timeout_s):
                 raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s")
@@ -236,8 +238,8 @@ class HttpCalls:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
     async def start(self, call: Call, options: Options = DEFAULTS) -> str:
-        """Make a call, and return its id when the Ingress has accepted it. Raises ProblemError."""
-        future = self._send(call, replace(options, detached=True), wants_result=False)
+        """Make a job, and return its id when it is on disk. Raises ProblemError."""
+        future = self._send(call, options.of_job, wants_result=False)
         await is_set(end_of(future), None)
         try:
             return future.raw(0).decode()

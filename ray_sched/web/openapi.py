@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
+from ray_sched.client.options import MAX_DELAY_S
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import RaySchedError
@@ -49,6 +50,8 @@ _STATE: Final = {
     "required": ["id", "state"],
 }
 _STARTED: Final = {"type": "object", "properties": {"id": {"type": "string"}}, "required": ["id"]}
+MAX_KEY: Final = 255
+"""Characters of an `Idempotency-Key`, and of the names of limits and locks."""
 CALL_OPTIONS: Final[dict[str, dict[str, Any]]] = {
     "retries": {"type": "integer", "minimum": 0, "maximum": 10**9, "description": "Attempts after the first"},
     "priority": {
@@ -58,15 +61,21 @@ CALL_OPTIONS: Final[dict[str, dict[str, Any]]] = {
         "description": "Higher goes first",
     },
     "time_limit_s": {"type": "number", "minimum": 0.001, "maximum": 4e6, "description": "For each attempt"},
+    "delay_s": {"type": "number", "minimum": 0, "maximum": MAX_DELAY_S, "description": "Start so much later"},
+    "limit": {"type": "string", "minLength": 1, "maxLength": MAX_KEY, "description": "The name of a limit"},
+    "lock": {
+        "type": "string",
+        "minLength": 1,
+        "maxLength": MAX_KEY,
+        "description": "Calls with the same lock run one at a time",
+    },
 }
 """The schemas of the parameters that are options of a call, by their names in `Options`."""
-MAX_KEY: Final = 255
-"""Characters of an `Idempotency-Key`."""
 _OPTIONS: Final = (
     {
         "name": "wait",
         "in": "query",
-        "description": "`false`: answer with the call's id as soon as it is accepted",
+        "description": "`false`: make a job, and answer with its id when it is on disk",
         "schema": {"type": "boolean", "default": True},
     },
     {
@@ -155,6 +164,12 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
         "parameters": [id_parameter],
         "get": _operation("Follow a call until its end", "calls", {"200": events}),
     }
+    paths["/calls/{id}/retry"] = {
+        "parameters": [id_parameter],
+        "post": _operation("Run a failed job again", "calls", {"202": _json("The job waits", _STARTED)}),
+    }
+    health = {"200": {"description": "The group takes calls"}, "503": {"description": "It takes none"}}
+    paths["/healthz"] = {"get": _operation("Check the group", "group", health) | {"security": []}}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -264,8 +279,8 @@ def as_page(document: Mapping[str, Any], address: str) -> str:
     parts = [_PAGE]
     for path, methods in document["paths"].items():
         for method in sorted(methods.keys() - {"parameters"}, reverse=True):
-            operation, options = methods[method], " -X DELETE" if method == "delete" else ""
-            if method == "post":
+            operation, options = methods[method], "" if method == "get" else f" -X {method.upper()}"
+            if "requestBody" in operation:
                 given = example_of(operation["requestBody"]["content"]["application/json"]["schema"])
                 options = f" -d {shlex.quote(json.dumps(given))}"
             command = f'curl -H "Authorization: Bearer $TOKEN"{options} {address}{path}'

@@ -48,6 +48,9 @@ class View:
             "scheduler": [Sample("errors", 2, ("failed",))],
         }
 
+    def takes_calls(self) -> bool:
+        return False
+
     def status(self) -> Any:
         raise NotRunningError("the group is gone")
 
@@ -103,6 +106,26 @@ def test_only_the_own_page_and_programs_with_the_token_have_access(
     assert response.status_code == status
     assert response.headers["x-content-type-options"] == "nosniff"
     assert "frame-ancestors 'none'" in response.headers["content-security-policy"]
+
+
+def test_the_health_check_needs_no_token_and_says_nothing_else() -> None:
+    response = request("GET", "/healthz", {"Host": "balancer.example"})
+    assert (response.status_code, response.json()) == (503, {"takes_calls": False})
+    assert request("GET", "/healthz/", {}).status_code == 401
+    assert request("GET", "/api/jobs", {}).status_code == 401
+
+
+def test_a_misspelt_parameter_is_refused() -> None:
+    response = request("POST", "/functions/f?retrys=3")
+    assert response.status_code == 400
+    assert "'retrys': use wait, timeout_s, retries" in response.json()["detail"]
+
+
+def test_delays_limits_and_locks_are_parameters() -> None:
+    response = request("POST", "/functions/f?delay_s=1.5&limit=mail&lock=order-17&token=secret")
+    assert response.headers["options"] == repr(Options(delay_s=1.5, limit="mail", lock="order-17"))
+    for wrong in "delay_s=-1", "delay_s=nan", "lock=", "limit=":
+        assert request("POST", f"/functions/f?{wrong}").status_code == 422
 
 
 def test_the_token_in_the_url_sets_a_cookie() -> None:

@@ -93,6 +93,32 @@ export interface CallDetails extends Call {
   events: { time: number; text: string }[];
 }
 
+/** A time of 0 means "none". */
+export interface Job {
+  id: string;
+  function: string;
+  state: Call["state"];
+  attempts: number;
+  accepted_at: number;
+  due_at: number;
+  ended_at: number;
+  error: string;
+  traceback: string;
+  schedule: string;
+}
+
+export interface Schedule {
+  name: string;
+  function: string;
+  cron: string;
+  timezone: string;
+  next_at: number;
+  last_at: number;
+  /** How many times made no job, because the one before had not ended. */
+  skipped: number;
+  skipped_at: number;
+}
+
 /** An error as problem details (RFC 9457). */
 export class Problem extends Error {
   constructor(
@@ -116,7 +142,9 @@ export async function request(path: string, options?: RequestInit): Promise<Resp
 
 export const cancel = (id: string) => request(`calls/${encodeURIComponent(id)}`, { method: "DELETE" });
 
-export const isOpen = (call: Call) => call.state === "waiting" || call.state === "running";
+export const retry = (id: string) => request(`calls/${encodeURIComponent(id)}/retry`, { method: "POST" });
+
+export const isOpen = (call: Pick<Call, "state">) => call.state === "waiting" || call.state === "running";
 
 /** Return the JSON at a path, read again each second for as long as `changes` says so. */
 export function usePolled<T>(path: string, changes: (data: T) => boolean = () => true) {

@@ -16,19 +16,23 @@ export function CallsPage() {
         value={search}
         onInput={(event) => setSearch(event.currentTarget.value)}
       />
-      <fieldset class="filters" aria-label="State">
-        {["", "waiting", "running", "done", "failed", "cancelled"].map((each) => (
-          <button type="button" aria-pressed={each === state} onClick={() => setState(each)}>
-            {each || "all"}
-          </button>
-        ))}
-      </fieldset>
+      <StateFilter state={state} onChange={setState} />
       <CallTable key={state} search={search} state={state} limit={100} />
     </>
   );
 }
 
-const Loading = () => <p class="card muted">Loading…</p>;
+export const Loading = () => <p class="card muted">Loading…</p>;
+
+export const StateFilter = ({ state, onChange }: { state: string; onChange: (state: string) => void }) => (
+  <fieldset class="filters" aria-label="State">
+    {["", "waiting", "running", "done", "failed", "cancelled"].map((each) => (
+      <button type="button" aria-pressed={each === state} onClick={() => onChange(each)}>
+        {each || "all"}
+      </button>
+    ))}
+  </fieldset>
+);
 
 type Wanted = { search?: string; name?: string; state?: string; limit: number };
 
@@ -79,7 +83,7 @@ export function CallTable({ limit, ...wanted }: Wanted) {
 
 const SIGNS = { waiting: "◷", running: "▶", done: "✓", failed: "✕", cancelled: "⊘", "handed over": "→" };
 
-const State = ({ of }: { of: Call["state"] }) => (
+export const State = ({ of }: { of: Call["state"] }) => (
   <span class={`state ${of}`}>
     <span aria-hidden="true">{SIGNS[of]}</span> {of}
   </span>
@@ -92,17 +96,22 @@ function Attempts({ call: { state, attempts, next_attempt_at } }: { call: Call }
   return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;
 }
 
-function CancelButton({ call }: { call: Call }) {
+export const CancelButton = ({ call }: { call: Pick<Call, "id" | "name"> }) => (
+  <OnceButton text="Cancel" of={call.name} act={() => cancel(call.id)} />
+);
+
+/** A button that sends one request, and shows its problem. */
+export function OnceButton({ text, of, act }: { text: string; of: string; act: () => Promise<unknown> }) {
   const [problem, setProblem] = useState<Problem>();
   const [sent, setSent] = useState(false);
   if (problem) return <small class="red">{problem.detail || problem.title}</small>;
   const onClick = () => {
     setSent(true);
-    cancel(call.id).catch(setProblem);
+    act().catch(setProblem);
   };
   return (
-    <button type="button" disabled={sent} onClick={onClick} aria-label={`Cancel ${call.name}`}>
-      Cancel
+    <button type="button" disabled={sent} onClick={onClick} aria-label={`${text} ${of}`}>
+      {text}
     </button>
   );
 }

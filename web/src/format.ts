@@ -19,6 +19,14 @@ export const latency = (ms: number) => duration(ms || null);
 
 export const clock = (unix_s: number) => new Date(unix_s * 1000).toLocaleTimeString("en-GB");
 
+/** With the date, unless that is today. 0 is no time. */
+export function moment(unix_s: number): string {
+  if (!unix_s) return "–";
+  const day = (date: Date) => date.toLocaleDateString("en-GB", { dateStyle: "medium" });
+  const date = day(new Date(unix_s * 1000));
+  return date === day(new Date()) ? clock(unix_s) : `${date}, ${clock(unix_s)}`;
+}
+
 /** With milliseconds. */
 export const exactClock = (unix_s: number) =>
   `${clock(unix_s)}.${String(Math.floor((unix_s % 1) * 1000)).padStart(3, "0")}`;

@@ -2,11 +2,12 @@ import { render } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { CallPage, CallsPage } from "./calls";
 import { DagPage, FunctionPage, FunctionsPage } from "./functions";
+import { JobsPage } from "./jobs";
 import { useLive } from "./live";
 import { Overview } from "./overview";
 
-const TABS = { "": "Overview", functions: "Functions", calls: "Calls" };
-const KINDS = ["functions", "dags", "calls"];
+const TABS = { "": "Overview", functions: "Functions", calls: "Calls", jobs: "Jobs" };
+const KINDS = ["functions", "dags", "calls", "jobs"];
 
 /** Return the parts of the address after `#/`; none for an unknown address, which shows the overview. */
 function useRoute() {
@@ -65,6 +66,7 @@ function App() {
           (name ? <FunctionPage key={name} live={live} name={name} /> : <FunctionsPage live={live} />)}
         {live && kind === "dags" && <DagPage key={name} live={live} name={name} />}
         {live && kind === "calls" && (name ? <CallPage key={name} id={name} /> : <CallsPage />)}
+        {live && kind === "jobs" && <JobsPage />}
       </main>
     </>
   );

@@ -1,0 +1,130 @@
+import { useState } from "preact/hooks";
+import { type Job, type Schedule, isOpen, retry, usePolled } from "./api";
+import { CancelButton, Loading, OnceButton, State, StateFilter } from "./calls";
+import { moment } from "./format";
+import { ProblemBox } from "./problem";
+
+export function JobsPage() {
+  const [state, setState] = useState("");
+  return (
+    <>
+      <h1>Jobs</h1>
+      <ScheduleTable />
+      <h2>Latest jobs</h2>
+      <StateFilter state={state} onChange={setState} />
+      <JobTable key={state} state={state} />
+    </>
+  );
+}
+
+function ScheduleTable() {
+  const { data } = usePolled<{ schedules: Schedule[] }>("api/schedules");
+  if (!data?.schedules.length) return null;
+  return (
+    <section aria-label="Schedules">
+      <h2>Schedules</h2>
+      <div class="card table">
+        <table>
+          <thead>
+            <tr>
+              <th>Schedule</th>
+              <th class="wide">Times</th>
+              <th class="wide">Last</th>
+              <th>Next</th>
+            </tr>
+          </thead>
+          <tbody>
+            {data.schedules.map((schedule) => (
+              <tr key={schedule.name}>
+                <td class="name">
+                  <span>{schedule.name}</span>
+                  <small class="muted">{schedule.function}</small>
+                  {schedule.skipped > 0 && (
+                    <small class="red">
+                      {`${schedule.skipped} skipped, last at ${moment(schedule.skipped_at)}: the job before had not ended`}
+                    </small>
+                  )}
+                </td>
+                <td class="wide">
+                  <code>{schedule.cron}</code> {schedule.timezone || "UTC"}
+                </td>
+                <td class="wide">{moment(schedule.last_at)}</td>
+                <td>{moment(schedule.next_at)}</td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+    </section>
+  );
+}
+
+function JobTable({ state }: { state: string }) {
+  const { data, problem } = usePolled<{ jobs: Job[]; has_more: boolean }>(`api/jobs?state=${state}`);
+  if (problem) return <ProblemBox {...problem} />;
+  if (!data) return <Loading />;
+  if (!data.jobs.length) return <p class="card muted">No {state} jobs</p>;
+  return (
+    <>
+      <div class="card table">
+        <table>
+          <thead>
+            <tr>
+              <th>State</th>
+              <th>Job</th>
+              <th class="number wide">Attempts</th>
+              <th class="wide">Accepted</th>
+              <th class="wide">Ended</th>
+              <th>
+                <span class="hidden">Action</span>
+              </th>
+            </tr>
+          </thead>
+          <tbody>
+            {data.jobs.map((job) => (
+              <JobRow key={job.id} job={job} />
+            ))}
+          </tbody>
+        </table>
+      </div>
+      {data.has_more && (
+        <p class="muted">
+          <code>ray-sched jobs</code> lists the earlier ones, too.
+        </p>
+      )}
+    </>
+  );
+}
+
+const JobRow = ({ job }: { job: Job }) => (
+  <tr>
+    <td>
+      <State of={job.state} />
+    </td>
+    <td class="name">
+      <span>{job.function}</span>
+      <small class="muted">
+        <code>{job.id}</code>
+        {job.schedule && ` · schedule ${job.schedule}`}
+        {job.state === "waiting" && job.due_at > 0 && ` · due at ${moment(job.due_at)}`}
+      </small>
+      {job.traceback ? (
+        <details>
+          <summary>{job.error}</summary>
+          <pre>{job.traceback}</pre>
+        </details>
+      ) : (
+        job.error && <small class="red">{job.error}</small>
+      )}
+    </td>
+    <td class="number wide">{job.attempts}</td>
+    <td class="wide">{moment(job.accepted_at)}</td>
+    <td class="wide">{moment(job.ended_at)}</td>
+    <td class="number">
+      {isOpen(job) && <CancelButton call={{ id: job.id, name: job.function }} />}
+      {job.state === "failed" && (
+        <OnceButton key={job.ended_at} text="Run again" of={job.function} act={() => retry(job.id)} />
+      )}
+    </td>
+  </tr>
+);
