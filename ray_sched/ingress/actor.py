@@ -16,7 +16,12 @@ from typing import Any, Final, TypeVar
 import ray
 
 from ray_sched.cluster import local_mode, names
-from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_process
+from ray_sched.cluster.actor_process import (
+    exit_for_restart,
+    freeze_loaded_objects,
+    prepare_process,
+    was_restarted,
+)
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import Send, Supply
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
@@ -41,7 +46,7 @@ class IngressActor:
     def __init__(self, config: Config) -> None:
         prepare_process(config, names.INGRESS)
         self._config = config
-        self._loop = IngressLoop(config, on_failure=exit_for_restart)
+        self._loop = IngressLoop(config, exit_for_restart, was_restarted())
         self._loop.start()
         self._metrics = MetricsPublisher(config, names.INGRESS, self._loop.samples)
         freeze_loaded_objects()
@@ -124,6 +129,10 @@ class IngressActor:
     def why(self, name: str) -> ActorTrace:
         """Return what is known about a call, a result's key, a function, a DAG, an executor or a request."""
         return self._in_loop(lambda now: self._loop.calls.why(name, now))
+
+    def drain(self) -> int:
+        """As `CallOwner.drain`."""
+        return self._in_loop(self._loop.calls.owner.drain)
 
     def stop(self) -> None:
         self._metrics.stop()

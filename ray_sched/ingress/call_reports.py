@@ -7,6 +7,7 @@ import itertools
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from datetime import datetime, timezone
 from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -70,7 +71,7 @@ class CallReport(NamedTuple):
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
     """Return what `ray-sched status` shows of calls."""
     waiting, held, sent = owner.dispatcher.waiting, _held(owner), [*_sent(owner)]
-    calls, paused = [*waiting], [call for call in held if call.detail[0] == PAUSE]
+    calls, paused = [*waiting], [call for call in held if _is_pause(call.detail)]
     return {
         "waiting_calls": waiting.count,
         "oldest_waiting_s": round(now - min((call.came_at for call in calls), default=now), 3),
@@ -156,7 +157,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.failures + has_begun,
         tuple(dict.fromkeys(name for each in steps or [call] for name in _executors_of(each))),
         error,
-        call.detail[1] + offset if call.state == HELD and _is_pause(call.detail) else 0.0,
+        call.detail[1] + offset if call.state == HELD and call.detail[0] == PAUSE else 0.0,
         call.header.is_dag,
         call.header.fields.as_json,
         call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT and not call.marks else "",
@@ -253,7 +254,7 @@ def trace(
 
 
 def _named(owner: CallOwner, name: str) -> list[Call]:
-    one, is_executor = owner.table.calls.get(name), ":" in name
+    one, is_executor = owner.table.calls.get(name) or owner.recall(name), ":" in name
     if one is not None and one.state != DONE:  # the page asks each second, and the queue may be long
         return [one, *_forgotten_steps(owner, one), *owner.steps_of(one)]
     return [
@@ -279,6 +280,11 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
     if call.state == QUEUED:
         waited = f"it has waited for an executor with room for {now - call.came_at:.3f} s"
         return f"{what}: {waited}; {owner.dispatcher.waiting.count} calls wait in all"
+    if call.state == HELD and call.detail[0] == PAUSE and not call.failures:
+        if owner.is_draining:
+            return f"{what}: the group stops"
+        due = datetime.fromtimestamp(call.detail[1] + owner.sessions.unix_offset_s, timezone.utc)
+        return f"{what}: it is due in {max(0.0, call.detail[1] - now):.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
     if call.state == HELD and call.detail[0] == PAUSE:
         attempt = f"attempt {call.failures + 1} of {call.header.options.retries + 1}"
         return f"{what}: {attempt} begins in {max(0.0, call.detail[1] - now):.1f} s"

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.core.calls.call import DONE, Header, header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.calls.owner import CallOwner, Refusals
+from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
+from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import NOT_FOUND, failure
 from ray_sched.wire import calls_pb2 as pb
@@ -35,6 +38,7 @@ from ray_sched.wire.codec import (
 from ray_sched.wire.sockets import check_response_address
 
 SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
+MAX_DELAY_S: Final = 100 * 365 * 86_400
 MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
 """Clients of 0.2 add it to a function's name for several items of a map. If no such function exists, they
 call for each item."""
@@ -44,9 +48,16 @@ class CallRequests:
     """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
 
     def __init__(
-        self, owner: CallOwner, max_name_bytes: int, counts: Counts, reply: Callable[[Peer, Reply], None]
+        self,
+        owner: CallOwner,
+        jobs: JobHandler,
+        max_name_bytes: int,
+        counts: Counts,
+        reply: Callable[[Peer, Reply], None],
     ) -> None:
         self._owner = owner
+        self._jobs = jobs
+        self._ledger = jobs.ledger
         self._max_name_bytes = max_name_bytes
         self._counts = counts
         self._reply = reply
@@ -63,7 +74,8 @@ class CallRequests:
 
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         refusals: Refusals = []
-        is_urgent, holder_id = False, ""
+        kept: list[str] = []
+        holder_id = ""
         for batch in parse(pb.Submit, body).batches:
             ids, arguments = batch.ids[:], batch.arguments[:]
             try:
@@ -78,25 +90,66 @@ class CallRequests:
                         self._owner.replace_arguments(id, each, now)
                     continue
                 header = self._checked(header_of(batch.header))
+                if header.is_kept:
+                    new = self._new_among(header, ids, len(body), now)
             except RaySchedError as error:
                 refusals += [(id, error) for id in ids]
                 continue
             self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
             inputs = [each.ids for each in batch.inputs]
             refusals += self._owner.submit(header, ids, arguments, now, peer[1][0], inputs)
-            is_urgent |= header.is_kept  # its caller may wait for nothing else
+            if header.is_kept:
+                kept += ids
+                if self._owner.is_durable:
+                    self._ledger.unconfirmed.update(filter(None, map(self._owner.table.calls.get, new)))
             if header.key and not refusals:
                 with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
                     holder_id = holder.id if (holder := self._owner.results.keys.holder(header)) else ""
+        if kept and self._owner.is_durable:
+            self._jobs.after_commit(partial(self._reply_to_submit, peer, kept, refusals, holder_id))
+            return None
         if refusals:
             return self._refuse(refusals)
-        return accepted(holder_id) if holder_id else OK.body if is_urgent else self._accept_later(peer, "")
+        # The caller of a kept call may wait for nothing else.
+        return accepted(holder_id) if holder_id else OK.body if kept else self._accept_later(peer, "")
 
-    def on_cancellation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
-        """The reply says whether a call was still waiting."""
-        message = parse(pb.Cancellation, body)
-        cancelled = [self._owner.cancel(id, message.scope, now) for id in message.ids]
-        return cb.GenericResponse(success=any(cancelled)).SerializeToString()
+    def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
+        """Return the ids that neither the table nor the disk has. Raises RaySchedError if they have no
+        place."""
+        owner = self._owner
+        self._ledger.prepare(header, ids, now)
+        new = [id for id in ids if id not in owner.table.calls]
+        if new and header.is_delayed and header.is_dag and header.name not in owner.dispatcher.plans:
+            raise NoSuchDagError(f"no DAG {header.name!r} exists: create it first")
+        if new and owner.is_durable and not (header.key and owner.results.keys.is_taken(header)):
+            self._jobs.file.check_room(size)
+        return new
+
+    def _reply_to_submit(
+        self, peer: Peer, kept: list[str], refusals: Refusals, holder_id: str, error: RaySchedError | None,
+        now: float,
+    ) -> None:  # fmt: skip
+        if error is not None:
+            earlier = {id for id, _ in refusals}
+            refusals += [
+                (id, error) for id in kept if id not in earlier and id not in self._owner.table.calls
+            ]
+        body = self._refuse(refusals) if refusals else accepted(holder_id) if holder_id else OK.body
+        self._reply(peer, Reply(body))
+
+    def on_cancellation(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        """The reply says whether a call was still waiting. For a job, it comes when that is on the disk."""
+        message, owner = parse(pb.Cancellation, body), self._owner
+        for id in message.ids:
+            if is_program(id) and id == detached(id):
+                self._ledger.recall_program(id, now)
+        self._ledger.note_changes(now)
+        cancelled = [owner.cancel(id, message.scope, now) for id in message.ids]
+        reply = cb.GenericResponse(success=any(cancelled)).SerializeToString()
+        if not (owner.is_durable and owner.table.changed):
+            return reply
+        self._jobs.when_settled(lambda error, now: self._reply(peer, Reply(reply)), now)
+        return None
 
     def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         credit = parse(pb.Credit, body)
@@ -198,6 +251,8 @@ class CallRequests:
             owner.results.callers.answer(("", header.reply_to), [id], [NOT_FOUND], now)
             return id
         self._counts[counter] += 1
+        if header.is_kept:
+            self._new_among(header, [id], len(arguments), now)
         for _, error in owner.submit(header, [id], [arguments], now, turn):
             raise error
         if not header.reply_to and (made := owner.table.calls.get(id)) is not None and made.state == DONE:
@@ -218,6 +273,7 @@ class CallRequests:
             if header.is_step or (header.is_continued and not header.is_dag):
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
             check_names(self._max_name_bytes, header.name, fields.result_key, fields.client_id)
+            _check_delay(fields.options)
             if header.caller:
                 self._check_caller(header.caller, header.reply_to)
             elif address := header.reply_to or fields.response_address:
@@ -257,3 +313,11 @@ class CallRequests:
             response.refused.add(response_id=id).MergeFromString(reply.body)
             response.reasons.append(reply.reason)
         return response.SerializeToString()
+
+
+def _check_delay(options: pb.CallOptions) -> None:
+    delay_s, at = options.delay_s, options.at_unix_s
+    if (delay_s or at) and not options.detached:
+        raise BadMessageError("only a job may have a delay or a time: add the option `detached`")
+    if not (0 <= delay_s <= MAX_DELAY_S and abs(at) <= 3 * MAX_DELAY_S):
+        raise BadMessageError("a job's delay has to be between 0 and 100 years, and its time before 2270")

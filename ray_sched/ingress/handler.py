@@ -3,7 +3,7 @@
 It has no socket and no thread: `IngressLoop` adds those.
 
 `flush` writes the journal before anything is sent, and `save` comes before each reply. So a restarted Ingress
-knows every call that it has accepted, and every run that it has sent.
+knows every call that it has accepted, and every run that it has sent. The rows of jobs follow the journal.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
 from ray_sched.core.stats.history import Ring
-from ray_sched.errors import NoResourcesError, RaySchedError
+from ray_sched.errors import KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress import call_reports, earlier_files
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.job_file import JobFile
+from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import SMALL_BYTES, PendingRecords
+from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -57,10 +60,8 @@ MAX_DEFERRED: Final = 100_000
 Handle = Callable[[bytes, Peer, float], "AnyReply | None"]
 
 
-class Outside(Protocol):
+class Outside(JobOutside, Protocol):
     """What needs sockets, threads or other actors."""
-
-    def reply(self, peer: Peer, reply: Reply) -> None: ...
 
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
@@ -86,12 +87,15 @@ class Files(NamedTuple):
     programs: PendingRecords[Program]
     earlier: dict[str, Path]
     """See `earlier_files.py`."""
+    jobs: JobFile
+    """It is opened when the store runs."""
 
     @classmethod
-    def open(cls, path_of: Callable[[str], Path]) -> Files:
+    def open(cls, path_of: Callable[[str], Path], config: Config) -> Files:
         """Raises OSError."""
+        jobs = JobFile(config.kvs.path or str(path_of(SCRATCH_FILE)), is_durable=bool(config.kvs.path))
         earlier = {name: path_of(name) for name in earlier_files.NAMES}
-        return cls(Journal(path_of("table")), PendingRecords(path_of("programs"), Program), earlier)
+        return cls(Journal(path_of("table")), PendingRecords(path_of("programs"), Program), earlier, jobs)
 
 
 class CallHandler:
@@ -105,7 +109,10 @@ class CallHandler:
         counts: Counts,
         rng: random.Random,
         now: float,
+        in_loop: InLoop | None = None,
     ) -> None:
+        """`in_loop` lets other threads call a function in the loop. Without it, the handler waits for the
+        disk."""
         self._config = config
         self._outside = outside
         self._files = files
@@ -115,7 +122,7 @@ class CallHandler:
         self.table = ExecutorTable(config, places_calls=True)
         self.synced = threading.Event()
         """Set when all executors and DAGs are known. Then the calls of the journal go on."""
-        self.knows_executors = self.knows_dags = False
+        self.knows_executors = self.knows_dags = self._is_synced = False
         self._deferred: deque[tuple[float, Callable[[float], None], Peer]] = deque()
         """Requests that came before that: the deadline, what handles it, and who waits for a reply."""
         self._deferred_pushes: deque[Callable[[float], None]] = deque(maxlen=MAX_DEFERRED)
@@ -138,7 +145,9 @@ class CallHandler:
         self._dispatcher = owner.dispatcher
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._dispatcher.to_add[kind] = ""  # until the Policy says more
-        self.requests = CallRequests(owner, config.constants.max_name_bytes, counts, outside.reply)
+        self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
+        self._ledger = self.jobs.ledger
+        self.requests = CallRequests(owner, self.jobs, config.constants.max_name_bytes, counts, outside.reply)
         self.executors = ExecutorUpdates(config, self.table, owner, out, events, counts)
         self._has_more = False
 
@@ -158,7 +167,9 @@ class CallHandler:
             return -math.inf
         timers, ahead = self.owner.timers, self.table.ahead
         return min(
-            timers[0][0] if timers else math.inf, ahead[0][0] if ahead and self.waiting_calls else math.inf
+            self.jobs.due_at,
+            timers[0][0] if timers else math.inf,
+            ahead[0][0] if ahead and self.waiting_calls else math.inf,
         )
 
     # --- effects ---
@@ -168,6 +179,8 @@ class CallHandler:
         owner, effects, out = self.owner, self.owner.effects, self._out
         owner.release_due(now)
         self._has_more = self._dispatcher.send_waiting(now) or bool(owner.inputs.due)
+        if has_jobs := bool(owner.table.changed) or now >= self.jobs.due_at:
+            self._ledger.note_changes(now)
         owner.blobs.flush()
         owner.results.callers.flush(now)
         self.save()
@@ -176,6 +189,8 @@ class CallHandler:
                 out.push(address, *parts)
             effects.to_callers.clear()
         if effects.to_executors:
+            if self._ledger.gates:
+                effects.to_executors = self.jobs.pass_gates(effects.to_executors)
             for executor, body, message_type in effects.to_executors:
                 out.send_typed(executor, body, message_type)
             effects.to_executors.clear()
@@ -185,6 +200,8 @@ class CallHandler:
                 if port == CALL:
                     self._events.add(ExecutorBusy(original.address, now))
             effects.to_originals.clear()
+        if has_jobs:
+            self.jobs.flush(now)
         self.executors.flush(now)
         if effects.writes or effects.fallbacks or effects.probes or effects.closed:
             self._outside.write(effects.writes, effects.fallbacks)
@@ -223,8 +240,10 @@ class CallHandler:
         self._events.drop_oldest()
         if not self.synced.is_set():
             self._outside.request_state(now)
+            self._start_if_synced(now)
             return
         self.owner.tick(now)
+        self.jobs.tick(now)
         self._report_needed(now)
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
@@ -233,6 +252,7 @@ class CallHandler:
             self.owner.results.depart(program, now)
             self.owner.cancel(program, pb.Cancellation.RUNNING, now)
             others = detached(program)
+            # The store keeps those that jobs use.
             if not any(
                 program_of(call.id) == others and call.arguments for call in self.owner.table.calls.values()
             ):
@@ -254,8 +274,9 @@ class CallHandler:
         self._sent_before = self._dispatcher.sent
 
     def stop(self, now: float) -> None:
-        """End all open calls with an error, because the group stops."""
-        self.owner.stop(NoResourcesError("did not start before the group was stopped"), now)
+        """As `CallOwner.stop`."""
+        self.jobs.take_back(now)
+        self.owner.stop(now)
         self.flush(now)
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
@@ -300,7 +321,7 @@ class CallHandler:
                 self.answer(peer, refusal(error))
 
         def handle_or_defer(body: bytes, peer: Peer, now: float) -> AnyReply | None:
-            if self.knows_dags and self.knows_executors:
+            if self._is_synced:
                 return handle(body, peer, now)
             deadline = now + self._config.constants.table_timeout_s
             self._deferred.append((deadline, lambda now: handle_later(body, peer, now), peer))
@@ -312,7 +333,7 @@ class CallHandler:
         """The same for a port without replies. Its messages wait as long as it takes."""
 
         def handle_or_defer(body: bytes, now: float) -> None:
-            if self.knows_dags and self.knows_executors:
+            if self._is_synced:
                 handle(body, now)
             else:
                 self._deferred_pushes.append(partial(handle, body))
@@ -336,7 +357,7 @@ class CallHandler:
         """Apply the Scheduler's changes of DAGs and functions."""
         outcome, plans = self._updates.take(update), self._dispatcher.plans
         if outcome is UpdateOutcome.GAP:
-            self.knows_dags = False
+            self.knows_dags = self._is_synced = False
             self.synced.clear()
             self._outside.request_state(now)
         if outcome is not UpdateOutcome.APPLIED:
@@ -375,7 +396,13 @@ class CallHandler:
         if not (self.knows_dags and self.knows_executors) or self.synced.is_set():
             return
         if not self.executors.is_restored:
+            try:
+                self._files.jobs.open()
+            except KvsError as error:
+                self._counts.warn("the scheduler waits for its jobs", error)
+                return
             self._restore(now)
+        self._is_synced = True
         self.synced.set()
         deferred, self._deferred = self._deferred, deque()
         for _, handle, _ in deferred:
@@ -394,7 +421,11 @@ class CallHandler:
             earlier_files.take_over(self._files.earlier, owner, now)
         except Exception:  # otherwise each further process would fail here, too
             log.exception("the journal of calls is damaged: calls after that point are lost")
+        self._ledger.reconcile(now)
         owner.restore(now)
+        self._ledger.restore(now)
+        self.jobs.schedules.restore()
+        self.jobs.due_at = now
         journal.snapshot = lambda: ([record] for record in owner.table.snapshot())
         owner.table.records.clear()
         self._write_journal(journal.rewrite)
@@ -408,6 +439,8 @@ class CallHandler:
         return {
             "dags": len(self._dispatcher.plans),
             **call_reports.status(self.owner, now),
+            **self.jobs.status(now),
+            "takes_calls": self._is_synced and not self.owner.is_draining,
             "program_names": dict(self.programs.names),
         }
 

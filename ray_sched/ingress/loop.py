@@ -78,7 +78,7 @@ PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
 
 
 class IngressLoop:
-    def __init__(self, config: Config, on_failure: Callable[[], None]) -> None:
+    def __init__(self, config: Config, on_failure: Callable[[], None], is_restart: bool = False) -> None:
         """Bind all ports. Raises PortTakenError, ConfigError.
 
         `on_failure` is called if the loop ends without `stop`.
@@ -99,6 +99,7 @@ class IngressLoop:
         self._state_requested_at = float("-inf")
         self._versions = str(Versions.here())
         self._stopping = threading.Event()
+        self._has_written_jobs = False
         self._turns = Histogram("turn")
 
         self._context = new_context()
@@ -111,10 +112,21 @@ class IngressLoop:
             sockets = {port: self._bound(port) for port in ports.SCHEDULER}
             now = time.monotonic()
             self._files = Files.open(
-                partial(runtime_file, config)
+                partial(runtime_file, config), config
             )  # they belong to the process that has the ports
+            self._has_own_file = config.kvs.host != "embedded"  # otherwise it is the store's
+            if self._has_own_file and not is_restart:
+                self._files.jobs.remove()
             self.calls = calls = CallHandler(
-                config, self, self._files, self.out, self._events, self.counts, random.SystemRandom(), now
+                config,
+                self,
+                self._files,
+                self.out,
+                self._events,
+                self.counts,
+                random.SystemRandom(),
+                now,
+                self.mailbox.put,
             )
             self._writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
         except BaseException:
@@ -151,7 +163,9 @@ class IngressLoop:
         self._forwarding.close()
         self._worker.close()
         self._gossip_worker.close()
-        self._files.journal.close(keep=False)
+        self._files.journal.close(keep=bool(self._config.kvs.path) and not self._has_written_jobs)
+        if self._has_own_file:
+            self._files.jobs.remove()
         self._files.programs.close(forget=True)
 
     def is_running(self) -> bool:
@@ -181,12 +195,13 @@ class IngressLoop:
         yield from self._forwarding.took.samples()
         yield Sample("waiting_requests", len(self._forwarding))
         yield Sample("waiting_calls", self.calls.waiting_calls)
+        yield from self.calls.jobs.samples(time.monotonic())
 
     # --- the loop ---
 
     def _serve(self, port: int, socket: Socket) -> None:
         """Handle the requests of a port."""
-        requests, when_synced = self.calls.requests, self.calls.when_synced
+        requests, jobs, when_synced = self.calls.requests, self.calls.jobs, self.calls.when_synced
         forward = partial(self._forwarding.forward, port)
         handlers: dict[int, Handle] = {
             ports.CONNECT: self._on_connect,
@@ -200,6 +215,12 @@ class IngressLoop:
             message_types.CREDIT: when_synced(requests.on_credit),
             message_types.CONFIRMATION: when_synced(requests.on_confirmation),
             message_types.LOOKUP: when_synced(requests.on_lookup),
+            message_types.LIST_JOBS: when_synced(jobs.on_list),
+            message_types.RETRY: when_synced(jobs.on_retry),
+            message_types.SCHEDULE: when_synced(jobs.on_schedule),
+            message_types.UNSCHEDULE: when_synced(jobs.on_unschedule),
+            message_types.LIST_SCHEDULES: when_synced(jobs.on_list_schedules),
+            message_types.USES: when_synced(jobs.on_uses),
             message_types.LOCATE: when_synced(requests.on_locate),
             message_types.RELEASE: when_synced(requests.on_release),
         }
@@ -290,17 +311,29 @@ class IngressLoop:
                 if now >= next_flush:
                     self._flush_statistics()
                     next_flush = now + self._config.constants.flush_period_s
+            self._write_last()
         except BaseException:
             log.exception("the ingress loop ended")
             if not self._stopping.is_set():
                 self._on_failure()
         finally:
-            self._writer.close(LAST_WRITES_S)
+            self._writer.close(0.0)
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
             self._near.remove()
             self._close()
+
+    def _write_last(self) -> None:
+        """Let the store take the last results, and then commit the last changes of jobs."""
+        self.calls.jobs.finish_commit()
+        self._writer.finish(LAST_WRITES_S)
+        now = time.monotonic()
+        for act in self.mailbox.take():
+            act(now)
+        self._has_written_jobs = self.calls.jobs.close(now)
+        self.calls.save()
+        self.calls.executors.flush(now)
 
     def _is_busy(self) -> bool:
         """Return whether something is due soon, even if no messages come."""
@@ -328,7 +361,8 @@ class IngressLoop:
             # A group without executors may wait for original ones.
             is_ours = all(e.takes_runs for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
-            about = " ".join([self._versions, message_types.OWNS_CALLS, *[ONLY_OURS] * is_ours])
+            words = [ONLY_OURS] * is_ours + [message_types.DURABLE] * bool(config.kvs.path)
+            about = " ".join([self._versions, message_types.OWNS_CALLS, *words])
             self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply
@@ -373,6 +407,9 @@ class IngressLoop:
 
     def remove(self, key: str) -> None:
         self._writer.remove(key)
+
+    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+        self._writer.remove_all(keys, then)
 
     def probe(self, address: Address) -> None:
         def probe() -> None:

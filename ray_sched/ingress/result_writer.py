@@ -5,8 +5,9 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import logging
+import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -66,16 +67,30 @@ class ResultWriter:
         with contextlib.suppress(KvsError):  # then it expires
             self._kvs.remove_future(key)
 
+    def remove_all(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+        """Remove keys as far as possible, and then call a function in the loop."""
+
+        def remove() -> None:
+            with contextlib.suppress(RaySchedError):
+                for key in keys:
+                    self._kvs.remove(key)
+            self._in_loop(then)
+
+        threading.Thread(target=remove, name="remove-results", daemon=True).start()
+
     def retry(self) -> None:
         """Repeat the writes that the store has not answered."""
         self._unsent.extendleft(reversed(self._failed))
         self._failed.clear()
         self._send()
 
-    def close(self, timeout_s: float) -> None:
+    def finish(self, timeout_s: float) -> None:
         """Send all writes, and wait for them for this time."""
         self._send(len(self._unsent) + len(self._alone) + MAX_REQUESTS)
         concurrent.futures.wait(self._requests, timeout_s)
+
+    def close(self, timeout_s: float) -> None:
+        self.finish(timeout_s)
         self._kvs.close()
 
     def _lattice(self, write: Write) -> Lattice:

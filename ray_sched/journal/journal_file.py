@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 import marshal
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ray_sched.journal.record_file import SMALL_BYTES, RecordFile, read
+
+BOOT: Final = "boot "
+"""A snapshot begins with this and the id of the machine's present start."""
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+def _boot() -> str:
+    try:
+        return BOOT + BOOT_ID.read_text()
+    except OSError:
+        return BOOT
 
 
 class Journal:
@@ -26,7 +38,12 @@ class Journal:
         return self._file.size
 
     def records(self) -> Iterable[Any]:
-        return (record for _, _, record in read(self._file.content()))
+        """Return none after a restart of the machine: its disk may have any part of them."""
+        records = (record for _, _, record in read(self._file.content()))
+        first = next(records, _boot())
+        if isinstance(first, str) and first.startswith(BOOT):
+            return records if first == _boot() else ()
+        return itertools.chain([first], records)
 
     def append(self, record: Any) -> None:
         """Add a record of a change that the state already has. Raises OSError, as `rewrite` does."""
@@ -37,7 +54,7 @@ class Journal:
         """Replace the records by a snapshot. Raises OSError, and leaves no record then: an outdated state
         would make the next process repeat what is done."""
         try:
-            self._file = self._file.replaced_by([*map(marshal.dumps, self.snapshot())])[0]
+            self._file = self._file.replaced_by([*map(marshal.dumps, (_boot(), *self.snapshot()))])[0]
         except OSError:
             self._file.clear()
             self.is_complete = False

@@ -9,10 +9,14 @@ import shutil
 import stat
 import tempfile
 from pathlib import Path
+from typing import Final
 
 from ray_sched.blobs.shared_memory import address_path
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
+
+SCRATCH_FILE: Final = "kvs.scratch"
+"""Has the store and the jobs of a group without `kvs.path`."""
 
 
 def runtime_file(config: Config, name: str) -> Path:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import marshal
 import math
+import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final
@@ -23,6 +24,7 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.handler import CallHandler, Files
+from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import Counts, Peer
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
@@ -172,6 +174,27 @@ class ProgramFile(dict[int, Program]):
         return self
 
 
+class _Connection(sqlite3.Connection):
+    def transaction(self) -> _Connection:
+        self.execute("BEGIN")
+        return self
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class JobsInMemory(JobFile):
+    def __init__(self) -> None:
+        super().__init__("", is_durable=False)
+        self._connection: Any = sqlite3.connect(
+            ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
+        )
+
+    def _connect(self) -> Any:
+        self._connections[2:] = []  # each process opens it again
+        return self._connection
+
+
 class Ingress(Process):
     """It is also the handler's `Outside` and its sender."""
 
@@ -183,7 +206,7 @@ class Ingress(Process):
         self.journal = Journal(self)
         self.rules = Rules(world)
         self.unwritten = 0
-        self._programs = ProgramFile()
+        self._programs, self._jobs = ProgramFile(), JobsInMemory()
         self._known: list[Any] = []
         """The executors that the Policy knows."""
         world.ingress = self
@@ -196,7 +219,7 @@ class Ingress(Process):
         self.handler = CallHandler(
             self.config,
             self,
-            Files(journal, programs, {}),
+            Files(journal, programs, {}, self._jobs),
             itself,
             forwarding,
             Counts(),

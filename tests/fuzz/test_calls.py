@@ -68,7 +68,7 @@ class Fuzzed:
 
     def _start(self) -> None:
         self._outside: Any = Outside()
-        self.files = Files.open(self._folder.joinpath)
+        self.files = Files.open(self._folder.joinpath, Config())
         outside = self._outside
         self.handler = CallHandler(
             Config(), outside, self.files, outside, outside, Counts(), self.random, self.now
@@ -81,6 +81,7 @@ class Fuzzed:
     def close(self) -> None:
         self.files.journal.close(keep=True)
         self.files.programs.close()
+        self.files.jobs.close()
 
     # --- senseless content ---
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +36,10 @@ class Ingress(Ignore):
         self.writes: list[Any] = []
         self.fallbacks: list[Any] = []
         self.events: list[Any] = []
-        files, me = Files.open(folder.joinpath), self
-        self.handler = CallHandler(
-            CONFIG.replace(**settings), me, files, me, me, self.counts, random.Random(), self.now
-        )
+        config, me = CONFIG.replace(**settings), self
+        self.files = Files.open(folder.joinpath, config)
+        weakref.finalize(self, self.files.jobs.close)
+        self.handler = CallHandler(config, me, self.files, me, me, self.counts, random.Random(), self.now)
 
     def begin(self) -> Ingress:
         self.handler.learn(

@@ -21,7 +21,7 @@ DONE: Final = "done"
 """The call has a result or an error, which somebody still needs. Its `detail` is an `Ended`."""
 
 PAUSE: Final = "pause"
-"""Held until its next attempt. The time and the last error follow."""
+"""Held until its next attempt, or a job until its first. The time follows, and the last error if any."""
 ARGUMENTS: Final = "arguments"
 """Held until its client sends arguments that need no files. The deadline follows."""
 INPUTS: Final = "inputs"
@@ -79,6 +79,8 @@ class Header:
         """Whether the caller may read the result from the store. Then it is stored before it is answered."""
         self.is_kept = bool(options.key or options.detached)
         """Whether other programs may ask for the result."""
+        self.is_job = options.detached and not self.is_step
+        self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
         self.derived: dict[Any, Header] = {}

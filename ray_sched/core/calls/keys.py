@@ -1,7 +1,8 @@
 """Which call has a key: calls with the same function and key run once, and share the result.
 
-A key belongs to its call while that is open, and for an hour from its acceptance. It is free again at once if
-the call was cancelled or could not run. Keys are an index of the table, so they outlive the Ingress.
+A key belongs to its call while that is open, and for an hour after its end. It is free again at once if
+the call was cancelled or could not run. Keys are an index of the table, so they outlive the Ingress. The rows
+of `core/jobs` let them outlive the group.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ class CallKeys:
         """By what the function does, and the key."""
         self.latest: dict[str, Call] = {}
         """By the key alone."""
-        self._ended: OrderedDict[Call, None] = OrderedDict()
+        self._ended: OrderedDict[Call, float] = OrderedDict()
+        """With the times of their ends."""
 
     def holder(self, header: Header) -> Call | None:
         """Return the call that has a header's key.
 
         Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys.
         """
-        call = self._calls.get(_identity(header))
+        call = self._calls.get(identity(header))
         if call is None and len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
         if call is not None and call.header.fields.arguments_hash != header.fields.arguments_hash:
@@ -43,24 +45,27 @@ class CallKeys:
 
     def add(self, call: Call) -> list[Call]:
         """Give a call its key. Return the call that had it before, if there is one."""
-        before = self._calls.get(_identity(call.header))
+        before = self._calls.get(identity(call.header))
         freed = [] if before is None else self.remove(before)
-        self._calls[_identity(call.header)] = self.latest[call.header.key] = call
+        self._calls[identity(call.header)] = self.latest[call.header.key] = call
         call.holds += 1
         return freed
 
     def has(self, call: Call) -> bool:
-        return self._calls.get(_identity(call.header)) is call
+        return self._calls.get(identity(call.header)) is call
+
+    def is_taken(self, header: Header) -> bool:
+        return identity(header) in self._calls
 
     def on_ended(self, call: Call) -> None:
         if self.has(call):
-            self._ended[call] = None
+            self._ended[call] = call.events[1]
 
     def remove(self, call: Call) -> list[Call]:
         """Free a call's key. Return the call if it had one."""
         if not self.has(call):
             return []
-        del self._calls[_identity(call.header)]
+        del self._calls[identity(call.header)]
         self._ended.pop(call, None)
         if self.latest.get(call.header.key) is call:
             del self.latest[call.header.key]
@@ -69,12 +74,13 @@ class CallKeys:
     def expire(self, now: float) -> list[Call]:
         """Free the keys whose time is over, in the order in which their calls ended, and return the calls."""
         expired: list[Call] = []
-        while self._ended and (call := next(iter(self._ended))).came_at < now - REMEMBERED_S:
-            expired += self.remove(call)
+        while self._ended and (first := next(iter(self._ended.items())))[1] < now - REMEMBERED_S:
+            expired += self.remove(first[0])
         return expired
 
 
-def _identity(header: Header) -> tuple[str, str]:
+def identity(header: Header) -> tuple[str, str]:
+    """Return what a call's function does, and its key."""
     name = header.fields.first_name or header.name
     if fingerprint := header.fields.fingerprint:
         return f"{name.partition(GENERATED_MARK)[0]}{GENERATED_MARK}{fingerprint}", header.key

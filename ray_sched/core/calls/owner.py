@@ -12,14 +12,16 @@ the journal as one record, and only then carries out the effects and sends its r
 | it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
-all of its functions. The pauses between attempts grow from 0.1 s to 10 s, and each varies by up to a half.
+all of its functions. The pauses between attempts grow from 0.1 s to 10 s, those of a job to an hour, and each
+varies by up to a half.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final
@@ -54,6 +56,7 @@ from ray_sched.core.calls.table import (
     END,
     EXPAND,
     FORGET,
+    FORGOTTEN,
     HOLD,
     RELEASE,
     RETRY,
@@ -84,6 +87,11 @@ from ray_sched.wire.codec import code_of, parse
 
 FIRST_PAUSE_S: Final = 0.1
 LONGEST_PAUSE_S: Final = 10.0
+LONGEST_JOB_PAUSE_S: Final = 3600.0
+NO_EXECUTOR_PAUSE_S: Final = 5.0
+"""A durable job that finds no executor tries again after this time."""
+STOPS: Final = "did not start before the group was stopped"
+STOPPED: Final = "the group was stopped before this call was done"
 ARGUMENTS_S: Final = 600.0
 """Time that a client has to send arguments again. It may be busy, or have ended."""
 SUCCEEDED: Final = pb.Outcome.DONE, ""
@@ -95,9 +103,10 @@ Refusals = list[tuple[str, RaySchedError]]
 _header_of: Final = attrgetter("header")
 
 
-def pause_s(failures: int, rng: Rng) -> float:
+def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
     """Return the pause after so many failed attempts."""
-    return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), LONGEST_PAUSE_S) * (0.5 + rng.random())
+    usual_s = min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), longest_s)
+    return min(usual_s * (0.5 + rng.random()), LONGEST_JOB_PAUSE_S)
 
 
 class CallOwner:
@@ -127,6 +136,13 @@ class CallOwner:
         self.counts = CallCounts()
         self.timers: list[tuple[float, int, Call]] = []
         """A heap of the HELD calls that wait for a time."""
+        self.is_durable = bool(config.kvs.path)
+        """Whether jobs outlive the group."""
+        self.is_draining = False
+        self.recall: Callable[[str], Call | None] = lambda name: None
+        """Brings a call back into the table by its id or key."""
+        self.longest_timer_s = math.inf
+        """A job with a longer pause gets no timer: the `Ledger` lets it go on."""
         self._limits = config.scheduler
         self._executors = executors
         self._rng = rng
@@ -171,8 +187,10 @@ class CallOwner:
                 return []
         except RaySchedError as error:
             return [(ids[0], error)]
+        if self.is_draining and not (header.is_job or header.depth):
+            return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
         refusals: Refusals = []
-        if (fitting := self._fitting(header, arguments)) < len(ids):
+        if (fitting := self._fitting(header, arguments, now)) < len(ids):
             full = self._full()
             refusals, ids, arguments = (
                 [(id, full) for id in ids[fitting:]],
@@ -182,6 +200,10 @@ class CallOwner:
         calls = self.table.add(header, ids, arguments, now, turn) if ids else []
         if header.key and calls:
             self.results.release(self.results.keys.add(calls[0]), now)
+        if header.is_delayed or (self.is_draining and not self._may_start(header)):
+            for call in calls:
+                self.pause(call, self._due(header, now), now)
+            return refusals
         for some in [[call] for call in calls] if header.is_dag or not calls else [calls]:
             try:
                 self.dispatcher.place(some, now, is_new=True)
@@ -207,12 +229,20 @@ class CallOwner:
         for name in inputs:
             if (found := self.find(name)) is None or found.id != name or found.header.is_step:
                 return [(id, UnknownInputError(f"the scheduler does not have the call {name[:100]!r}"))]
-        if not self._fitting(header, [arguments]):
+        if not self._fitting(header, [arguments], now):
             return [(id, self._full())]
         [call] = self.table.add(header, [id], [arguments], now, turn)
         self.table.set_inputs([call], [inputs], now)
-        self._admit(call, now)
+        if header.is_delayed:
+            self.inputs.take(call)
+            self.pause(call, self._due(header, now), now)
+        else:
+            self.admit(call, now)
         return []
+
+    def _due(self, header: Header, now: float) -> float:
+        options = header.options
+        return max(now + options.delay_s, options.at_unix_s - self.sessions.unix_offset_s)
 
     def _full(self) -> QueueFullError:
         calls, size = self._waiting()
@@ -235,9 +265,11 @@ class CallOwner:
             self.results.watch(holder, (header.caller, header.reply_to), id, now)
         return True
 
-    def _fitting(self, header: Header, arguments: list[bytes]) -> int:
+    def _fitting(self, header: Header, arguments: list[bytes], now: float) -> int:
         """Return for how many new calls the queue has room. Nested calls always fit: they block an
-        executor."""
+        executor. So do jobs that need no memory yet."""
+        if header.is_delayed and self._due(header, now) - now > self.longest_timer_s:
+            return len(arguments)
         (calls, size), limits = self._waiting(), self._limits
         calls, size = limits.max_waiting_calls - calls, limits.max_waiting_bytes - size
         if header.depth or (len(arguments) <= calls and sum(map(len, arguments)) <= size):
@@ -277,11 +309,11 @@ class CallOwner:
                 continuation.call.output_key, id = continuation.call.output_key or id, self.new_id()
             header, arguments = original_messages.continued(None, continuation, result, plan)
             [call] = self.table.add(header, [id], [arguments], now)
-        self._place([call], now, again=False)
+        self._place([call], now, again=False, has_begun=True)
 
     def find(self, name: str) -> Call | None:
         """Return the call with this id, or the latest one with this key."""
-        return self.table.calls.get(name) or self.results.keys.latest.get(name)
+        return self.table.calls.get(name) or self.results.keys.latest.get(name) or self.recall(name)
 
     def state_of(self, call: Call) -> str:
         """Return the state as callers see it: a DAG with branches counts as SENT once a step was."""
@@ -453,7 +485,7 @@ class CallOwner:
             inputs.wake(blobs.settled)
             blobs.settled.clear()
             if inputs.due and (call := inputs.due.popleft()).state == HELD and call.detail[0] == INPUTS:
-                self._admit(call, now)
+                self.admit(call, now)
         while self.timers and self.timers[0][0] <= now:
             due, _, call = heapq.heappop(self.timers)
             if call.state == HELD and call.detail[:2] == (PAUSE, due):
@@ -471,19 +503,44 @@ class CallOwner:
             self.on_unsendable(call, error, now)
         self.results.expire(now)
 
-    def stop(self, error: RaySchedError, now: float) -> None:
-        """End all open calls with an error, because the group stops."""
-        for session in self.sessions.by_address.values():
-            sent, session.calls = session.calls, {}
-            reason = "the group was stopped before this call was done"
-            for call in sent.values():
-                self._fail(
-                    call, pb.Outcome.FAILED, reason, failure(reason, cause=cb.RemoteError.EXECUTOR_DIED), now
-                )
+    def drain(self, now: float) -> int:
+        """Start no further calls, except for those that running ones need. Returns how many still run."""
+        if not self.is_draining:
+            self.is_draining = True
+            for call in [*self.table.calls.values()]:
+                if self.state_of(call) in (QUEUED, HELD) and not self._may_start(call.header):
+                    self._turn_away(call, now)
+        sent = (call for session in self.sessions.by_address.values() for call in session.calls.values())
+        calls = itertools.chain(sent, self.dispatcher.waiting)
+        return len({self.dag_run_of(call).call if call.header.is_step else call for call in calls})
+
+    def _may_start(self, header: Header) -> bool:
+        """While the group drains. A durable job can wait, even if a function has made it."""
+        return header.is_step or (header.depth > 0 and not (header.is_job and self.is_durable))
+
+    def _turn_away(self, call: Call, now: float) -> None:
+        """Keep a waiting job from starting. End any other waiting call."""
+        if not call.header.is_job:
+            self.interrupt(call, pb.Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)
+        elif (run := self._dag_run_for(call)) is not None or call.state == QUEUED:
+            self.dispatcher.waiting.remove(call)
+            self.table.transition([call], HOLD, now, (PAUSE, now))
+            if run is not None:
+                self._stop(run, pb.Cancellation.WAITING, now)
+
+    def stop(self, now: float) -> None:
+        """End all open calls with an error. Durable jobs go on waiting, and those that run lose an
+        attempt."""
+        self.drain(now)
+        died = failure(STOPPED, cause=cb.RemoteError.EXECUTOR_DIED)
         for call in [*self.table.calls.values()]:
-            if call.state == QUEUED or (call.state == HELD and call.detail[0] != STEPS):
-                self.dispatcher.waiting.remove(call)
-                self.on_unsendable(call, error, now)
+            stays = call.header.is_job and self.is_durable
+            if call.is_over or call.state == FORGOTTEN:
+                continue
+            if self.state_of(call) == SENT:
+                self.interrupt(call, pb.Outcome.MAY_RETRY if stays else pb.Outcome.FAILED, STOPPED, died, now)
+            elif not stays:
+                self.interrupt(call, pb.Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)
 
     def restore(self, now: float) -> None:
         """Go on with the calls that `table` has from an earlier process, once the DAGs are known."""
@@ -516,11 +573,12 @@ class CallOwner:
         self.results.restore([call for call in calls if call.state == DONE and not call.header.is_step], now)
         for call in calls:
             if call.state == QUEUED and call.queue is None:
-                self._admit(call, now)
+                self.admit(call, now)
             elif call.state == HELD and call.detail[0] == INPUTS:
                 self.inputs.due.append(call)
             elif call.state == HELD and call.detail[0] != STEPS:  # for arguments, the client is asked again
-                due = min(call.detail[1], now + 2 * LONGEST_PAUSE_S) if call.detail[0] == PAUSE else now
+                latest = math.inf if call.header.is_job else now + 2 * LONGEST_PAUSE_S
+                due = min(call.detail[1], latest) if call.detail[0] == PAUSE else now
                 self._hold(call, HOLD, (PAUSE, due, *call.detail[2:]), now)
 
     # --- transitions ---
@@ -533,17 +591,36 @@ class CallOwner:
         """End a call that is in no queue, and cannot be sent."""
         if isinstance(error, SharedArgumentError):
             self._ask_for_arguments(call, now)
+        elif (
+            type(error) is NoResourcesError
+            and self.is_durable
+            and call.header.options.detached
+            and not self.is_draining
+        ):
+            self.pause(call, now + NO_EXECUTOR_PAUSE_S, now)
         else:
             self._fail(call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
-    def _place(self, calls: Sequence[Call], now: float, *, first: bool = False, again: bool = True) -> None:
+    def _place(
+        self,
+        calls: Sequence[Call],
+        now: float,
+        *,
+        first: bool = False,
+        again: bool = True,
+        has_begun: bool = False,
+    ) -> None:
+        if self.is_draining and not has_begun and not self._may_start(calls[0].header):
+            for call in calls:
+                self._turn_away(call, now)
+            return
         try:
             self.dispatcher.place(calls, now, first=first, again=again)
         except RaySchedError as error:
             for call in calls:
                 self.on_unsendable(call, error, now)
 
-    def _admit(self, call: Call, now: float, *, first: bool = False) -> None:
+    def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, or else for an executor."""
         whole = self.dag_run_of(call).call if call.header.is_step else call
         if whole.inputs and whole.state != DONE:
@@ -564,7 +641,7 @@ class CallOwner:
         self._place([call], now, first=first)
 
     def _release(self, call: Call, now: float) -> None:
-        self._admit(call, now, first=True)
+        self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
 
     def _deliver(self, calls: list[Call], now: float) -> None:
         if self.inputs.is_used:
@@ -573,7 +650,36 @@ class CallOwner:
 
     def _hold(self, call: Call, event: str, detail: tuple[Any, ...], now: float) -> None:
         self.table.transition([call], event, now, detail)
-        heapq.heappush(self.timers, (detail[1], next(self._serials), call))
+        if not self.is_far(call):
+            heapq.heappush(self.timers, (detail[1], next(self._serials), call))
+
+    def pause(self, call: Call, until: float, now: float) -> None:
+        """Let a call that is in no queue wait for a time. No attempt counts."""
+        error = call.detail[2:] if call.state == HELD and call.detail[0] == PAUSE else ()
+        self._hold(call, HOLD, (PAUSE, until, *error), now)
+
+    def is_far(self, call: Call) -> bool:
+        """Return whether a job has a pause that is too long for a timer. One with inputs has to hold them."""
+        is_paused = call.state == HELD and call.detail[0] == PAUSE and call.header.is_job and not call.inputs
+        return is_paused and call.detail[1] - call.events[1] > self.longest_timer_s
+
+    def take_back(self, call: Call, until: float, now: float) -> None:
+        """Let a call pause whose run was never sent, unless it has left that run."""
+        if (session := self._session_of(call)) is not None:
+            del session.calls[call.value]
+            self.pause(call, until, now)
+            if CANCEL in call.marks or (call.header.is_step and self.dag_run_of(call).has_failed):
+                self._cancel(call, pb.Cancellation.WAITING, now)
+
+    def interrupt(self, call: Call, kind: int, error: str, value: bytes, now: float) -> None:
+        """End an attempt at an open call, or its wait. Only a call that is not QUEUED may be repeated."""
+        run = self._dag_run_for(call)
+        self.dispatcher.waiting.remove(call)
+        if (session := self._session_of(call)) is not None:
+            del session.calls[call.value]
+        self._fail(call, kind, error, value, now)
+        if run is not None:
+            self._stop(run, pb.Cancellation.WAITING, now)
 
     def _ask_for_arguments(self, call: Call, now: float) -> None:
         whole = self.dag_run_of(call).call if call.header.is_step else call
@@ -599,7 +705,9 @@ class CallOwner:
         header = call.header
         if kind == pb.Outcome.MAY_RETRY and not header.is_step:
             if call.failures + header.fields.repetition < header.options.retries and not call.marks:
-                self._hold(call, RETRY, (PAUSE, now + pause_s(call.failures + 1, self._rng), error), now)
+                longest_s = LONGEST_JOB_PAUSE_S if header.is_job else LONGEST_PAUSE_S
+                due = now + pause_s(call.failures + 1, self._rng, longest_s)
+                self._hold(call, RETRY, (PAUSE, due, error), now)
                 return
             kind = pb.Outcome.FAILED
         if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
@@ -635,7 +743,7 @@ class CallOwner:
         if CANCEL in call.marks:
             self._cancel(call, pb.Cancellation.WAITING, now)
         else:
-            self._place([call], now, first=True)
+            self._place([call], now, first=True, has_begun=True)
 
     # --- DAGs with branches ---
 

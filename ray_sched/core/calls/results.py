@@ -24,7 +24,7 @@ from ray_sched.core.calls.callers import Callers, Recipient
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.keys import CallKeys
-from ray_sched.core.calls.table import FORGET, STORE, CallTable
+from ray_sched.core.calls.table import FORGET, FORGOTTEN, STORE, CallTable
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -107,11 +107,17 @@ class Results:
         elif not is_own:
             self._watchers.setdefault(call, {})[to, name] = None
 
+    def is_watched(self, call: Call) -> bool:
+        return call in self._watchers
+
     def on_written(self, write: Write, error: str, now: float) -> None:
         """The store has taken a result, or has refused it for good."""
         call = write.call
         assert call is not None
-        stored = answer_forms.stored_at(write.key)
+        if call.state == FORGOTTEN:  # it was refused after all
+            self._unwritten.discard(call)
+            return
+        stored, header = answer_forms.stored_at(write.key), call.header
         if call in self._unwritten:
             self._unwritten.remove(call)
             if error:
@@ -119,8 +125,9 @@ class Results:
                 self._table.transition([call], STORE, now, (pb.Outcome.FAILED, error), [lost])
             answer = call.answer if len(call.answer) <= SENT_WHOLE_BYTES else stored
             self._answer(call.header, [call], [answer], now)
-        if not error and call.header.key:
-            self._table.transition([call], STORE, now, call.detail, [stored])
+        if header.is_kept:  # an error stays at hand, for the call's row
+            is_stored = not error and call.detail[0] == pb.Outcome.DONE
+            self._table.transition([call], STORE, now, call.detail, [stored if is_stored else call.answer])
         elif not error and call.header.to.key and call.holds > 1:  # a restart must not undo later writes
             self._table.transition([call], STORE, now, call.detail, [call.answer])
         self.release([call], now)

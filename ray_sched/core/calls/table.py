@@ -14,12 +14,14 @@ from typing import Any, Final
 
 from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT, Call, CallerId, Header, header_of
 from ray_sched.wire.answer_forms import is_blob
+from ray_sched.wire.calls_pb2 import Outcome
 
 SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
 HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
 GIVE_UP: Final = "give up"
 REMAKE: Final = "remake"
 FORGET: Final = "forget"
+SHELVE: Final = "shelve"
 FORGOTTEN: Final = "forgotten"
 
 TRANSITIONS: Final[dict[str, dict[str, str]]] = {
@@ -34,15 +36,16 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     STREAM: {SENT: SENT},  # its caller has got an item
     GIVE_UP: {SENT: SENT},  # on original executors: an error is stored, unless there is a result
     END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
-    STORE: {DONE: DONE},  # the store has the result; with a key, only the store
+    STORE: {DONE: DONE},  # the store has the result; with a key, or of a job, only the store
     REMAKE: {DONE: HELD},  # its large result is lost; this counts as a failed attempt
     FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
+    SHELVE: {HELD: FORGOTTEN},  # a job that is not nearly due: its row is enough
 }
 """By event: the states in which it may happen, and the state that follows."""
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
 WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
-"""Except for a call that may have to make its large result again."""
+"""Except for a call that may have to make its large result again, and for a failed job."""
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
 """The other kinds of records."""
@@ -59,6 +62,8 @@ class CallTable:
         """What the journal does not have yet. It has to be written before any effect of these changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
         """The latest calls that have left the table, or were refused, without arguments and results."""
+        self.changed: dict[Call, None] | None = None
+        """The calls with `is_kept` that were added or have changed. Whoever sets this empties it."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
@@ -70,7 +75,14 @@ class CallTable:
         calls = [*map(Call, ids, repeat(header), arguments, repeat(now), repeat(turn))]
         self.calls.update(zip(ids, calls, strict=True))
         self.records.append((ADD, ids, now, header.raw, arguments))
+        if header.is_kept and self.changed is not None:
+            self.changed.update(dict.fromkeys(calls))
         return calls
+
+    def insert(self, call: Call) -> None:
+        """Add a call in any state. Its id must not be in the table."""
+        self.calls[call.id] = call
+        self.records.append((RESTORE, [call.id], 0.0, call.header.raw, [_fields_of(call)]))
 
     def set_inputs(self, calls: Sequence[Call], inputs: list[tuple[str, ...]], now: float) -> None:
         for call, ids in zip(calls, inputs, strict=True):
@@ -92,14 +104,21 @@ class CallTable:
         if event == FORGET:
             for call in calls:
                 del self.calls[call.id]
-                call.value = None
+                call.value, call.arguments = None, b""
             self.forgotten.extend(calls)
+        elif event == SHELVE:
+            for id in ids:
+                del self.calls[id]
         elif event in MARKS:
             for call in calls:
                 call.marks += (event,)
                 call.events = call.events, now, event, detail
         else:
             is_retry, needs_arguments = event in (RETRY, REMAKE), event not in WITHOUT_ARGUMENTS
+            if calls and calls[0].header.is_kept:
+                needs_arguments |= event == END and calls[0].header.is_job and detail[0] != Outcome.DONE
+                if self.changed is not None:
+                    self.changed.update(dict.fromkeys(calls))
             for call, value in zip(calls, values or repeat(None), strict=False):
                 call.detail, call.value, call.events = detail, value, (call.events, now, event, detail)
                 call.failures += is_retry
@@ -113,6 +132,8 @@ class CallTable:
         """Give a call another header and other arguments."""
         call.header, call.arguments = header, arguments
         self.records.append((REWRITE, [call.id], now, header.raw, arguments))
+        if header.is_kept and self.changed is not None:
+            self.changed[call] = None
 
     # --- the journal ---
 
@@ -120,20 +141,7 @@ class CallTable:
         """Yield records that take the place of all earlier ones."""
         for header, group in groupby(self.calls.values(), attrgetter("header")):
             while calls := [*islice(group, SNAPSHOT_CALLS)]:
-                rows = [
-                    (
-                        c.arguments,
-                        c.came_at,
-                        c.state,
-                        c.detail,
-                        c.value,
-                        c.failures,
-                        c.marks,
-                        c.events and c.events[1:],
-                    )
-                    for c in calls
-                ]
-                yield RESTORE, [call.id for call in calls], 0.0, header.raw, rows
+                yield RESTORE, [call.id for call in calls], 0.0, header.raw, [*map(_fields_of, calls)]
         if calls := [call for call in self.calls.values() if call.inputs]:
             yield NEEDS, [call.id for call in calls], 0.0, None, [call.inputs for call in calls]
 
@@ -155,6 +163,10 @@ class CallTable:
             else:
                 self.transition([self.calls[id] for id in ids], event, at, detail, values)
             self.records.clear()
+
+
+def _fields_of(c: Call) -> Record:
+    return c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.events and c.events[1:]
 
 
 def _has_blob(call: Call) -> bool:

@@ -10,7 +10,7 @@ import pytest
 
 from ray_sched.core.calls.owner import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.core.executing.requests import RunRequest
-from ray_sched.errors import BadMessageError, NoResourcesError, QueueFullError
+from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -158,7 +158,7 @@ def test_all_open_calls_end_with_an_error_when_the_group_stops() -> None:
     group.end(group.nodes[0].open[0], pb.Outcome.RETURNED)
     group.call(id="waits", retries=1)
     group.call(DIAMOND, "waits, too")
-    group.owner.stop(NoResourcesError("the group was stopped"), group.now)
+    group.owner.stop(group.now)
     group.flush()
     assert all("the group was stopped" in group.error(id) for id in ("branches", "waits", "waits, too"))
 

@@ -18,12 +18,12 @@ from tests.core.group import header
 WAYS = {QUEUED: [], HELD: [events.HOLD], SENT: [events.SEND], DONE: [events.END]}
 LEGAL = {
     QUEUED: {"send": SENT, "hand over": SENT, "expand": HELD, "hold": HELD, "end": DONE},
-    HELD: {"retry": HELD, "hold": HELD, "release": QUEUED, "end": DONE},
+    HELD: {"retry": HELD, "hold": HELD, "release": QUEUED, "end": DONE, "shelve": FORGOTTEN},
     SENT: {
         "return": QUEUED, "retry": HELD, "hold": HELD, "cancel": SENT, "stream": SENT, "end": DONE,
         "give up": SENT, "forget": FORGOTTEN,
     },
-    DONE: {"store": DONE, "forget": FORGOTTEN},
+    DONE: {"store": DONE, "remake": HELD, "forget": FORGOTTEN},
 }  # fmt: skip
 
 

@@ -1,0 +1,90 @@
+"""The inputs of a job in its row: the ids of the calls that it needs, and the results that are there.
+
+A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
+When the row is loaded, a call that is no longer known gets a stand-in that has only its result. The job goes
+on waiting for other jobs, and fails if it has waited for a plain call, because that is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from ray_sched.core.calls.call import DONE, Call, header_of
+from ray_sched.core.calls.owner import SUCCEEDED, CallOwner
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.table import END
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+
+_STAND_IN: Final = pb.CallHeader(name="input").SerializeToString()
+
+
+class KeptInputs:
+    """`use` gets a program, a key of the store that it needs, and the time."""
+
+    def __init__(self, owner: CallOwner, use: Callable[[str, str, float], None]) -> None:
+        self._owner = owner
+        self._use = use
+        self._answers: dict[Call, dict[str, bytes]] = {}
+        """For each job, by the ids of its inputs. A result that is not there yet is empty."""
+        self._incomplete: dict[Call, None] = {}
+        """The jobs that may get a result without a transition of their own."""
+
+    def update(self, job: Call, now: float) -> bool:
+        """Note the results that have come, and return whether there are any."""
+        answers = self._answers.get(job) or self._answers.setdefault(job, dict.fromkeys(job.inputs, b""))
+        missing, has_grown = [id for id, answer in answers.items() if not answer], False
+        for id in missing:
+            source = self._owner.table.calls.get(id)
+            if source is not None and source.state == DONE and source.detail[0] == pb.Outcome.DONE:
+                answers[id] = self._lasting(source, program_of(job.id), now)
+                has_grown |= bool(answers[id])
+        if job.state == DONE or all(answers.values()):
+            self._incomplete.pop(job, None)
+        else:
+            self._incomplete[job] = None
+        return has_grown
+
+    def grown(self, now: float) -> list[Call]:
+        """Return the jobs whose rows have to be written again."""
+        return [job for job in [*self._incomplete] if self.update(job, now)]
+
+    def _lasting(self, source: Call, program: str, now: float) -> bytes:
+        """Return an answer that needs no machine; none until a large result is in the store."""
+        answer, blobs = source.answer, self._owner.blobs
+        if answer_forms.is_blob(answer):
+            if (blob := blobs.of.get(source)) is None or not blob.key:
+                if blob is not None and not blob.error and self._owner.is_durable:
+                    blobs.keep(blob, now)
+                return b""
+            self._use(program, blob.key, now)
+            return answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
+        if key := answer_forms.stored_key(answer):
+            self._use(program, key, now)
+        return answer
+
+    def serialized(self, job: Call) -> bytes:
+        return cb.Arguments(inputs=self._answers[job]).SerializeToString() if job in self._answers else b""
+
+    def forget(self, job: Call) -> None:
+        self._answers.pop(job, None)
+        self._incomplete.pop(job, None)
+
+    def restore(self, job: Call, serialized: bytes, now: float) -> None:
+        """Give a job the inputs of its row."""
+        if not serialized:
+            return
+        owner, answers = self._owner, {**cb.Arguments.FromString(serialized).inputs}
+        for id, answer in answers.items():
+            if answer and owner.find(id) is None:
+                source = Call(id, header_of(_STAND_IN), b"", now)
+                source.state, source.detail, source.value = DONE, SUCCEEDED, answer
+                source.events = None, now, END, SUCCEEDED
+                owner.table.insert(source)
+                if answer_forms.is_blob(answer):
+                    owner.blobs.add(source, (), now)
+        self._answers[job] = answers
+        owner.table.set_inputs([job], [tuple(sorted(answers))], now)
+        owner.inputs.take(job)

@@ -1,0 +1,431 @@
+"""Keeps the rows of jobs, and of calls with keys, in step with the table of calls.
+
+One commit is under way at a time, and has all that has changed since the one before it.
+
+- A call's end is written after its result is in the store. The call stays in the table until that is
+  committed.
+- If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
+- If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
+- A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
+  moment when somebody asks for its id or key. So do calls that have ended.
+- After a restart the journal is the finer truth. Open rows that it lacks are loaded, and one that was running
+  has lost an attempt.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls import keys
+from ray_sched.core.calls.call import DONE, HELD, PAUSE, SENT, Call, Header, header_of
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.table import END, FORGET, FORGOTTEN, HOLD, MARKS, SEND, SHELVE, STORE
+from ray_sched.core.jobs import rows as states
+from ray_sched.core.jobs.kept_inputs import KeptInputs
+from ray_sched.core.jobs.rows import Commit, Row, Rows
+from ray_sched.core.placement.executor import Address
+from ray_sched.errors import RaySchedError
+from ray_sched.serialization.values import failure
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import code_of
+
+SHELVED_S: Final = 60.0
+"""A job that waits for longer is shelved..."""
+NEARLY_DUE_S: Final = 30.0
+"""...until so long before its time."""
+LOADED_AT_ONCE: Final = 500
+MAX_LOADED: Final = 20_000
+"""Shelved jobs that are due stay on the disk while so many others of them are open."""
+RECALLED_S: Final = 5.0
+"""Time for which an ended call stays in memory after it was read."""
+NO_DISK_S: Final = 2.0
+"""The pause of a call whose start could not be written."""
+INTERRUPTED: Final = "the group ended while this call ran"
+_KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
+
+
+class Ledger:
+    def __init__(self, config: Config, owner: CallOwner, rows: Rows) -> None:
+        self.owner = owner
+        self.rows = rows
+        self.changes = Commit()
+        """The next commit, without its rows."""
+        self.number = 1
+        """Of the next commit."""
+        self.gates: dict[Address, int] = {}
+        """Executors whose further messages have to wait, and for which commit."""
+        self.unstored: dict[Call, float] = {}
+        """The calls whose results are on their way to the store, with the times of their ends, in order."""
+        self.unconfirmed: set[Call] = set()
+        """New calls that are refused if their commit fails."""
+        self._config = config
+        self._table = owner.table
+        self._keys = owner.results.keys
+        self._held: set[Call] = set()
+        """The calls whose rows are open. Each has a hold for that."""
+        self._new: set[Call] = set()
+        """Those among them that have no row yet. Theirs is written in its turn, whatever their state."""
+        self._inputs = KeptInputs(owner, self.use)
+        self._dirty: dict[Call, None] = {}
+        self._writing: dict[Call, Row] = {}
+        self._written = Commit()
+        self._gated: dict[Call, int] = {}
+        self._far: set[Call] = set()
+        """Shelved jobs that are in memory, too."""
+        self._loaded: set[Call] = set()
+        self._has_more = False
+        self._recalled: deque[tuple[float, Call]] = deque()
+        self._now = 0.0
+        owner.recall, owner.longest_timer_s = self._recall_name, SHELVED_S
+        owner.table.changed = {}
+
+    def unix_s(self, now: float) -> float:
+        return now + self.owner.sessions.unix_offset_s
+
+    # --- from the table to the disk ---
+
+    def use(self, program: str, key: str, now: float) -> None:
+        """Let the store keep a key for the jobs and schedules of a program."""
+        self.changes.uses[key, program] = self.unix_s(now)
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._dirty or self.changes)
+
+    def note_changes(self, now: float) -> None:
+        """Take in the table's transitions. Call this before their effects are carried out."""
+        changed, owner = self._table.changed, self.owner
+        assert changed is not None
+        for call in changed:
+            if call.state == SENT and call.detail[1] and call.events[2] == SEND and owner.is_durable:
+                self._gated[call] = self.gates[call.detail[0][0]] = self.number
+            if not call.header.is_step:
+                self._note(call, now)
+            elif call.state == SENT and (whole := owner.dag_run_of(call).call).state != DONE:
+                self._note(whole, now)
+        changed.clear()
+
+    def _note(self, call: Call, now: float) -> None:
+        self._far.discard(call)
+        if call.state == FORGOTTEN:  # it was refused
+            return
+        if call.state == SENT and not call.detail[1]:  # original executors do not report its end
+            self.changes.removed.add(call.id)
+            self._drop(call, now)
+            return
+        if call not in self._held:
+            self._new.add(call)
+            self._hold(call)
+        if call.inputs:
+            self._inputs.update(call, now)
+        if call.state == DONE and call.events[2] != STORE:
+            self.unstored.setdefault(call, call.events[1])
+            if call in self._new:
+                self._dirty[call] = None
+        else:
+            self.unstored.pop(call, None)
+            self._dirty[call] = None
+
+    def take(self, now: float, *, is_last: bool = False) -> Commit:
+        """Return the next commit. `on_committed` or `on_failed` follows. The last one waits for no result."""
+        self.note_changes(now)
+        if is_last:
+            self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
+        calls = {**self._dirty, **self.unstored} if is_last else self._dirty
+        self._writing = {
+            call: self._row_of(call)
+            for call in calls
+            if is_last or call not in self.unstored or call in self._new
+        }
+        self._written, self.changes, self._dirty = self.changes, Commit(), {}
+        self._written.rows = [*self._writing.values()]
+        self.number += 1
+        return self._written
+
+    def on_committed(self, now: float) -> None:
+        self.note_changes(now)
+        written, self._writing, self._written = self._writing, {}, Commit()
+        for call, row in written.items():
+            self.unconfirmed.discard(call)
+            self._new.discard(call)
+            if call not in self._held or call in self._dirty or call in self.unstored:
+                continue
+            if row.ended_at:
+                self._drop(call, now)
+            elif row.is_shelved and not self._shelve(call, now):
+                self._far.add(call)
+        self.gates = {address: number for address, number in self.gates.items() if number >= self.number}
+        self._gated = {call: number for call, number in self._gated.items() if number >= self.number}
+        if self._has_more:
+            self._load_due(now)
+
+    def on_failed(self, error: RaySchedError, now: float) -> None:
+        """A commit has failed. The caller drops all messages that wait at `gates`."""
+        self.note_changes(now)
+        owner, failed, changes = self.owner, self._written, self.changes
+        self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
+        changes.removed |= failed.removed
+        changes.schedules, changes.uses = failed.schedules | changes.schedules, failed.uses | changes.uses
+        self._writing, self._written = {}, Commit()
+        self.take_back(now)
+        refused, self.unconfirmed = self.unconfirmed, set()
+        for call in refused:
+            if call.state not in (DONE, FORGOTTEN):
+                owner.interrupt(
+                    call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
+                )
+            self._forget(call, now)
+            changes.removed.add(call.id)  # in case only the sync has failed
+
+    def take_back(self, now: float) -> None:
+        """Let the calls wait again whose runs have not passed the `gates`."""
+        self.note_changes(now)
+        for call in self._gated:
+            self.owner.take_back(call, now + NO_DISK_S, now)
+        for address in self.gates:
+            if (session := self.owner.sessions.by_address.get(address)) is not None:
+                self.owner.sessions.send_heartbeat(session)
+        self.gates, self._gated = {}, {}
+
+    def _row_of(self, call: Call) -> Row:
+        header, offset, attempts = call.header, self.owner.sessions.unix_offset_s, call.failures
+        due_at = ended_at = expires_at = 0.0
+        error, answer = "", b""
+        if call.state == DONE:
+            kind, error = call.detail
+            state = states.STATE_AFTER.get(kind, states.FAILED)
+            history = [each for each in call.history() if each[1] not in (STORE, *MARKS)]
+            ended_at = offset + (history[0][0] if history else call.events[1])
+            was_sent = len(history) > 1 and history[1][1] == SEND
+            attempts += was_sent or kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
+            expires_at = ended_at + self._kept_s(header, state)
+            answer = call.answer if answer_forms.is_result(call.answer) else b""
+        elif self.owner.state_of(call) == SENT:
+            state, attempts = states.RUNNING, attempts + 1
+        else:
+            state = states.WAITING
+            if call.state == HELD and call.detail[0] == PAUSE and call.detail[1] > call.events[1]:
+                due_at = offset + call.detail[1]
+        if attempts and not ended_at:
+            error = _last_error(call)
+        sent_at, may_run = call.sent_at() if attempts else None, state == states.FAILED or not ended_at
+        return Row(
+            call.id, header.is_job, header.fields.first_name or header.name, program_of(call.id),
+            header.fields.schedule, header.key, keys.identity(header)[0] if self._keys.has(call) else "",
+            state, attempts, offset + call.came_at, due_at, 0.0 if sent_at is None else offset + sent_at,
+            ended_at, expires_at, self.owner.is_far(call), error, answer,
+            self._inputs.serialized(call) if may_run else b"", header.raw, call.arguments if may_run else b"",
+        )  # fmt: skip
+
+    def _kept_s(self, header: Header, state: str) -> float:
+        config = self._config
+        listed_s = config.scheduler.failed_job_ttl_s if state == states.FAILED else config.kvs.result_ttl_s
+        return listed_s if header.is_job else keys.REMEMBERED_S
+
+    def _hold(self, call: Call) -> None:
+        if call not in self._held:
+            self._held.add(call)
+            call.holds += 1
+
+    def _drop(self, call: Call, now: float) -> None:
+        """Stop to follow a call."""
+        self._dirty.pop(call, None)
+        self.unstored.pop(call, None)
+        self.unconfirmed.discard(call)
+        self._new.discard(call)
+        self._far.discard(call)
+        self._loaded.discard(call)
+        self._inputs.forget(call)
+        if call in self._held:
+            self._held.remove(call)
+            self.owner.results.release([call], now)
+
+    def _forget(self, call: Call, now: float) -> None:
+        """Take an ended call out of the table, whoever holds it: another one may get its id."""
+        if call.state == DONE:
+            self._table.transition([call], FORGET, now)
+        self.owner.results.release(self._keys.remove(call), now)
+        self._drop(call, now)
+
+    def _shelve(self, call: Call, now: float) -> bool:
+        """Take a job out of the table, unless somebody waits for it there."""
+        if call.holds > 1 + self._keys.has(call) or self.owner.results.is_watched(call):
+            return False
+        self._table.transition([call], SHELVE, now)
+        self._forget(call, now)
+        return True
+
+    # --- from the disk to the table ---
+
+    def tick(self, now: float) -> None:
+        self._now = now
+        self.note_changes(now)
+        self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
+        for call in [*self._far]:
+            self._shelve(call, now)
+        while self._recalled and self._recalled[0][0] <= now:
+            call = self._recalled.popleft()[1]
+            self.owner.results.release([call, *self._keys.remove(call)], now)
+        self._load_due(now)
+
+    def prepare(self, header: Header, ids: Sequence[str], now: float) -> None:
+        """Bring back the calls that have these ids or the header's key, before calls are submitted."""
+        self._recall(self.rows.by_ids([id for id in ids if id not in self._table.calls]), now)
+        if header.key and not self._keys.is_taken(header):
+            self._recall_key(header.key, keys.identity(header)[0], now)
+
+    def recall_id(self, id: str, now: float) -> Call | None:
+        if id not in self._table.calls:
+            self._recall(self.rows.by_ids([id]), now)
+        return self._table.calls.get(id)
+
+    def recall_program(self, program: str, now: float) -> None:
+        self._recall(self.rows.shelved_of(program), now)
+
+    def _recall_name(self, name: str) -> Call | None:
+        """`CallOwner.find` has no time. That of the last heartbeat is near enough."""
+        if (call := self.recall_id(name, self._now)) is None:
+            self._recall_key(name, None, self._now)
+        return call or self._keys.latest.get(name)
+
+    def _recall_key(self, key: str, scope: str | None, now: float) -> None:
+        if (row := self.rows.by_key(key, scope)) is not None and self._has_key(row, now):
+            self._recall([row], now)
+
+    def _has_key(self, row: Row, now: float) -> bool:
+        return bool(row.key_scope) and (
+            not row.ended_at or self.unix_s(now) < row.ended_at + keys.REMEMBERED_S
+        )
+
+    def _recall(self, rows: Iterable[Row], now: float) -> None:
+        for row in rows:
+            if (
+                row.id in self._table.calls
+                or row.id in self.changes.removed
+                or row.id in self._written.removed
+            ):
+                continue
+            if not row.ended_at:
+                self._load(row, now)
+            elif self.unix_s(now) < row.expires_at or self._has_key(row, now):
+                call = self._call_of(row, now)
+                call.holds += 1
+                self._recalled.append((now + RECALLED_S, call))
+
+    def _load(self, row: Row, now: float) -> Call:
+        """Go on with an open row."""
+        call, owner = self._call_of(row, now), self.owner
+        self._hold(call)
+        self._inputs.restore(call, row.inputs, now)
+        if row.state == states.RUNNING:
+            error = failure(INTERRUPTED, cause=cb.RemoteError.EXECUTOR_DIED)
+            owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
+        elif row.is_shelved and owner.is_far(call):
+            self._far.add(call)
+        else:
+            owner.pause(call, max(call.detail[1], now), now)
+        return call
+
+    def _call_of(self, row: Row, now: float) -> Call:
+        """Put a row into the table: DONE, or HELD without a timer."""
+        header, offset = header_of(row.header), self.owner.sessions.unix_offset_s
+        call = Call(
+            row.id, header, b"" if row.ended_at else row.arguments, min(now, row.accepted_at - offset)
+        )
+        call.failures = max(0, row.attempts - (row.state != states.WAITING))
+        if row.ended_at:
+            call.state, call.detail = DONE, (_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
+            call.value = row.answer or answer_forms.stored_at(header.key_of(row.id))
+            call.events = (None, row.ended_at - offset, END, call.detail), now, STORE, call.detail
+        else:
+            call.state, call.detail = HELD, (PAUSE, row.due_at - offset, *[row.error] * bool(call.failures))
+            call.events = None, now, HOLD, call.detail
+        self._table.insert(call)
+        if self._has_key(row, now) and not self._keys.is_taken(header):
+            self._keys.add(call)
+        return call
+
+    def _load_due(self, now: float) -> None:
+        owner, most = self.owner, min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
+        if owner.is_draining:
+            self._has_more = False
+            return
+        if most <= 0 or (
+            self._loaded and owner.dispatcher.waiting.bytes > self._config.scheduler.max_waiting_bytes
+        ):
+            return
+        rows = self.rows.shelved(self.unix_s(now) + NEARLY_DUE_S, most)
+        self._has_more = len(rows) == most
+        for row in rows:
+            if (call := self._table.calls.get(row.id)) is None:
+                self._loaded.add(self._load(row, now))
+            elif owner.is_far(call):
+                owner.pause(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
+
+    # --- failed jobs ---
+
+    def why_not_again(self, id: str, now: float) -> str:
+        """Return why a job cannot be run again; "" if it can."""
+        self.note_changes(now)
+        call, rows = self._table.calls.get(id), self.rows.by_ids([id])
+        if call is not None and call.header.is_job and call in self._held:
+            if call.state == DONE:
+                return "its end is not on the disk yet: try again"
+            state = states.RUNNING if self.owner.state_of(call) == SENT else states.WAITING
+        elif rows and rows[0].is_job and not 0 < rows[0].expires_at <= self.unix_s(now):
+            state = rows[0].state
+        else:
+            return "no such job is listed"
+        return "" if state == states.FAILED else f"it is {state}, and only a failed job can be run again"
+
+    def run_again(self, id: str, now: float) -> None:
+        """Accept a failed job anew, with its id. It takes its key back, unless another call has that."""
+        [row], owner = self.rows.by_ids([id]), self.owner
+        if (before := self._table.calls.get(id)) is not None:
+            self._forget(before, now)
+        self.changes.removed.add(id)
+        fields = pb.CallHeader.FromString(row.header)
+        for name in ("caller", "reply_to", "prints", "repetition"):  # that caller has had its answer
+            fields.ClearField(name)  # type: ignore[arg-type]
+        header = header_of(fields.SerializeToString())
+        self.prepare(header, [], now)
+        [call] = self._table.add(header, [id], [row.arguments], now)
+        if header.key and not self._keys.is_taken(header):
+            self._keys.add(call)
+        self._inputs.restore(call, row.inputs, now)
+        owner.admit(call, now)
+
+    # --- a restart ---
+
+    def reconcile(self, now: float) -> None:
+        """Compare the table, as the journal has it, with the rows. Call this before `CallOwner.restore`."""
+        self._now, changed = now, self._table.changed
+        assert changed is not None
+        changed.clear()
+        calls = {id: c for id, c in self._table.calls.items() if c.header.is_kept and not c.header.is_step}
+        for row in self.rows.by_ids([*calls]):
+            # The row has ended since the call came, or even without this journal: on another machine.
+            if row.ended_at >= self.unix_s(calls[row.id].came_at):
+                del calls[row.id], self._table.calls[row.id]
+        changed.update(dict.fromkeys(calls.values()))
+        for call in calls.values():
+            self._hold(call)
+
+    def restore(self, now: float) -> None:
+        """Go on with the open rows that the table lacks."""
+        self.note_changes(now)
+        self._gated.clear()  # these runs have left, or will be missed
+        self.gates.clear()
+        self._recall(self.rows.unshelved(), now)
+        self._load_due(now)
+
+
+def _last_error(call: Call) -> str:
+    details = (detail for _, _, detail in call.history() if type(detail) is tuple and detail[0] == PAUSE)
+    return next((detail[2] for detail in details if len(detail) > 2), "")

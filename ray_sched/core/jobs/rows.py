@@ -1,0 +1,99 @@
+"""What the disk has of jobs, of calls with keys, and of schedules.
+
+A row has Unix times, because the monotonic clock begins anew with the machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from ray_sched.wire import calls_pb2 as pb
+
+WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
+STATE_AFTER: Final[dict[int, str]] = {pb.Outcome.DONE: SUCCEEDED, pb.Outcome.CANCELLED: CANCELLED}
+"""By `Outcome.Kind`. After all other kinds a job has FAILED."""
+
+
+class Row(NamedTuple):
+    """A job, or a call with a key. If it replaces a row, that one's `accepted_at` stays, and so do its
+    `due_at` and `started_at` in the place of a 0."""
+
+    id: str
+    is_job: bool
+    function: str
+    program: str
+    schedule: str
+    key: str
+    key_scope: str
+    """What the function does (see `keys.identity`). Empty unless the call has its key."""
+    state: str
+    attempts: int
+    """How many have begun."""
+    accepted_at: float
+    due_at: float
+    started_at: float
+    ended_at: float
+    expires_at: float
+    is_shelved: bool
+    """True while it is not nearly due: it need not be in memory."""
+    error: str
+    answer: bytes
+    """The error value of a call that has ended with one. A result is in the store."""
+    inputs: bytes
+    """See `kept_inputs.py`."""
+    header: bytes
+    arguments: bytes
+
+
+class ScheduleRow(NamedTuple):
+    """The fields are those of the message `Schedule`."""
+
+    name: str
+    cron: str
+    timezone: str
+    program: str
+    header: bytes
+    arguments: bytes
+    next_at: float
+    last_job: str = ""
+    last_at: float = 0.0
+    skipped: int = 0
+    skipped_at: float = 0.0
+
+
+@dataclass
+class Commit:
+    """One commit."""
+
+    removed: set[str] = field(default_factory=set)
+    """Ids whose rows are deleted before `rows` are written."""
+    rows: list[Row] = field(default_factory=list)
+    """New ones are in the order of their acceptance."""
+    schedules: dict[str, ScheduleRow | None] = field(default_factory=dict)
+    """By name; None for one that is removed."""
+    uses: dict[tuple[str, str], float] = field(default_factory=dict)
+    """When a program has said that it needs a key of the store, by key and program."""
+
+    def __bool__(self) -> bool:
+        return bool(self.removed or self.rows or self.schedules or self.uses)
+
+
+class Rows(Protocol):
+    """Reads what is committed. Each method uses an index."""
+
+    def by_ids(self, ids: Sequence[str]) -> list[Row]: ...
+
+    def by_key(self, key: str, scope: str | None) -> Row | None:
+        """Return the latest row that has a key: in this scope, or in any."""
+
+    def unshelved(self) -> Iterable[Row]:
+        """Return the open rows that are not shelved, in the order of their acceptance."""
+
+    def shelved(self, until: float, most: int) -> list[Row]:
+        """Return the first of the shelved rows that are due by a time."""
+
+    def shelved_of(self, program: str) -> list[Row]: ...
+
+    def schedules(self) -> list[ScheduleRow]: ...

@@ -1,0 +1,95 @@
+"""Schedules: each makes a job at the times of its cron expression.
+
+- After an outage, the latest missed time makes one job.
+- A time is skipped, and counted, while the job before it is open.
+- A job's id follows from its schedule and its time, so a restart cannot make it twice. The job and the
+  advance of its schedule are in one commit.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from ray_sched.core.calls.call import DONE, header_of
+from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
+from ray_sched.core.jobs.cron import Cron
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.jobs.rows import ScheduleRow
+from ray_sched.errors import BadMessageError, QueueFullError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import jobs_pb2
+from ray_sched.wire.codec import parse
+
+MAX_SCHEDULES: Final = 10_000
+_OF_CALLERS: Final = "caller", "reply_to", "response_address", "prints", "traceparent", "origin", "depth"
+
+
+class Schedules:
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self.by_name: dict[str, ScheduleRow] = {}
+        """As they are committed, or being committed."""
+
+    def restore(self) -> None:
+        self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
+
+    def row_of(self, message: jobs_pb2.Schedule, now: float) -> ScheduleRow:
+        """Return the row for a new schedule, or for one that replaces another. Raises RaySchedError."""
+        name, cron, timezone = message.name, " ".join(message.cron.split()), message.timezone or "UTC"
+        header, before = parse(pb.CallHeader, message.header), self.by_name.get(name)
+        options = header.options
+        if not name or not header.name:
+            raise BadMessageError("a schedule needs a name and a function")
+        if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
+            raise BadMessageError("the jobs of a schedule can have no key, delay, stream or files")
+        if before is None and len(self.by_name) >= MAX_SCHEDULES:
+            raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
+        if not (next_at := Cron(cron, timezone).after(self._ledger.unix_s(now))):
+            raise BadMessageError(f"the cron expression {cron!r} has no time in the next 50 years")
+        for field in _OF_CALLERS:
+            header.ClearField(field)
+        options.detached, header.schedule = True, name
+        program = detached(message.program if is_program(message.program) else _digest(name))
+        row = ScheduleRow(
+            name, cron, timezone, program, header.SerializeToString(), message.arguments, next_at
+        )
+        if before is None:
+            return row
+        if (before.cron, before.timezone) == (cron, timezone):  # programs register at each of their starts
+            next_at = before.next_at
+        return ScheduleRow(*row[:6], next_at, *before[7:])
+
+    def set(self, name: str, row: ScheduleRow | None) -> None:
+        """Add, replace or remove a schedule."""
+        if row is None:
+            self.by_name.pop(name, None)
+        else:
+            self.by_name[name] = row
+        self._ledger.changes.schedules[name] = row
+
+    def tick(self, now: float) -> None:
+        """Make the jobs that are due."""
+        unix_s = self._ledger.unix_s(now)
+        for row in [each for each in self.by_name.values() if 0 < each.next_at <= unix_s]:
+            self.set(row.name, self._advanced(row, unix_s, now))
+
+    def _advanced(self, row: ScheduleRow, unix_s: float, now: float) -> ScheduleRow:
+        ledger, cron = self._ledger, Cron(row.cron, row.timezone)
+        at = cron.latest(row.next_at, unix_s)
+        id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
+        if (before := ledger.recall_id(row.last_job, now)) is not None and before.state != DONE:
+            return row._replace(skipped=row.skipped + 1, skipped_at=at)
+        if ledger.recall_id(id, now) is None:
+            [call] = ledger.owner.table.add(header_of(row.header), [id], [row.arguments], now)
+            ledger.owner.admit(call, now)
+        return row._replace(last_job=id, last_at=at)
+
+
+def listed(row: ScheduleRow) -> jobs_pb2.Schedule:
+    fields = row._replace(header=b"", arguments=b"")._asdict()
+    return jobs_pb2.Schedule(**fields, function=header_of(row.header).name)
+
+
+def _digest(name: str) -> str:
+    return hashlib.sha256(name.encode()).hexdigest()[:ID_LENGTH]

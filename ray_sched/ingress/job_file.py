@@ -1,0 +1,310 @@
+"""The SQLite tables of jobs, keys and schedules.
+
+They are in the file of the embedded store. So a commit that is synced makes the store's earlier writes
+durable, too, and the store can see in `uses` which keys it has to keep. With an Anna they have a file of
+their own.
+
+Three connections serve three threads: the loop reads single rows, one thread commits, and one makes lists.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any, Final
+
+from ray_sched.core.calls.keys import REMEMBERED_S
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
+from ray_sched.errors import KvsError
+from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
+from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared
+from ray_sched.wire import jobs_pb2
+
+_DUE: Final = "max(due_at, accepted_at)"
+_COUNT: Final = "UPDATE job_counts SET jobs = jobs {} 1 WHERE state = {}.state;"
+TABLES: Final = f"""
+CREATE TABLE IF NOT EXISTS jobs (
+    number INTEGER PRIMARY KEY,  -- the order of acceptance
+    id TEXT NOT NULL UNIQUE, is_job INTEGER, function TEXT, program TEXT, schedule TEXT, key TEXT,
+    key_scope TEXT, state TEXT, attempts INTEGER, accepted_at REAL, due_at REAL, started_at REAL,
+    ended_at REAL, expires_at REAL, is_shelved INTEGER, error TEXT, answer BLOB, inputs BLOB, header BLOB,
+    arguments BLOB
+);
+CREATE INDEX IF NOT EXISTS jobs_by_state ON jobs (state);
+CREATE INDEX IF NOT EXISTS jobs_by_key ON jobs (key) WHERE key_scope != '';
+CREATE INDEX IF NOT EXISTS jobs_by_time ON jobs (is_shelved, {_DUE}) WHERE state = 'waiting';
+CREATE INDEX IF NOT EXISTS jobs_by_expiry ON jobs (expires_at) WHERE expires_at > 0;
+CREATE TABLE IF NOT EXISTS job_counts (state TEXT PRIMARY KEY, jobs INTEGER) WITHOUT ROWID;
+INSERT OR IGNORE INTO job_counts VALUES ('waiting', 0), ('failed', 0);
+CREATE TRIGGER IF NOT EXISTS job_added AFTER INSERT ON jobs WHEN new.is_job
+    BEGIN {_COUNT.format("+", "new")} END;
+CREATE TRIGGER IF NOT EXISTS job_removed AFTER DELETE ON jobs WHEN old.is_job
+    BEGIN {_COUNT.format("-", "old")} END;
+CREATE TRIGGER IF NOT EXISTS job_changed AFTER UPDATE ON jobs WHEN new.is_job AND new.state != old.state
+    BEGIN {_COUNT.format("-", "old")} {_COUNT.format("+", "new")} END;
+CREATE TABLE IF NOT EXISTS schedules (
+    name TEXT PRIMARY KEY, cron TEXT, timezone TEXT, program TEXT, header BLOB, arguments BLOB, next_at REAL,
+    last_job TEXT, last_at REAL, skipped INTEGER, skipped_at REAL
+);
+CREATE TABLE IF NOT EXISTS uses (
+    key TEXT, program TEXT, unix_s REAL, PRIMARY KEY (key, program)
+) WITHOUT ROWID;
+""".split(";\n")
+_COLUMNS: Final = ", ".join(Row._fields)
+_UPDATES: Final = ", ".join(
+    f"{name} = coalesce(nullif(excluded.{name}, 0), {name})"
+    if name in ("due_at", "started_at")
+    else f"{name} = excluded.{name}"
+    for name in Row._fields[Row._fields.index("key_scope") :]
+    if name != "accepted_at"
+)
+ROWS_AT_ONCE: Final = 50
+"""In one statement. Each statement has to win the GIL back from the loop, and may have 999 parameters."""
+IDS_AT_ONCE: Final = 500
+EXPIRED_AT_ONCE: Final = 2000
+MAX_PAGE: Final = 1000
+MAX_PAGE_BYTES: Final = 1 << 23
+USES_KEPT_S: Final = 86_400.0
+ROOM_BYTES: Final = RESERVE_BYTES + (1 << 20)
+"""New jobs leave so much of the disk to the jobs that are accepted, and to their results."""
+
+
+class JobFile:
+    """Implements `rows.Rows`. Methods raise KvsError. `is_durable` says whether commits are synced."""
+
+    def __init__(self, path: str, *, is_durable: bool) -> None:
+        self.path = os.path.realpath(os.path.expanduser(path))
+        self.is_durable = is_durable
+        self._connections: list[SharedConnection] = []
+        self._log = -1
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._connections)
+
+    def open(self) -> None:
+        """Open the file, and create the tables that it lacks."""
+        try:
+            with self._as_kvs_error():
+                for _ in range(3):
+                    self._connections.append(self._connect())
+                self._reader, self._writer, self._lister = self._connections
+                if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_counts'"):  # it may be full
+                    with self._writer.transaction():
+                        for statement in TABLES:
+                            self._writer.execute(statement)
+                if self.is_durable:
+                    self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
+                    _sync_folder(os.path.dirname(self.path))
+        except KvsError:
+            self.close()
+            raise
+
+    def _connect(self) -> SharedConnection:
+        connection = open_shared(self.path, scratch=not self.is_durable)
+        if self.is_durable:
+            connection.execute("PRAGMA synchronous=NORMAL")  # see `commit`
+        connection.execute("PRAGMA temp_store=MEMORY")
+        return connection
+
+    def close(self) -> None:
+        while self._connections:
+            self._connections.pop().close()
+        if self._log >= 0:
+            os.close(self._log)
+            self._log = -1
+
+    def remove(self) -> None:
+        """Delete a file that no store shares."""
+        for suffix in ("", *SUFFIXES):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self.path + suffix)
+
+    @contextlib.contextmanager
+    def _as_kvs_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, OSError, OverflowError) as error:
+            if "disk is full" in str(error):
+                raise self._full() from error
+            raise KvsError(f"jobs cannot be kept in {self.path}: {error}; is its disk full?") from error
+
+    def _full(self) -> KvsError:
+        return KvsError(f"the disk of {self.path} is full: make room there, and try again")
+
+    # --- for the loop ---
+
+    def _read(self, sql: str, *parameters: Any) -> list[Any]:
+        with self._as_kvs_error():
+            return self._reader.execute(sql, parameters).fetchall()
+
+    def _rows(self, condition: str, *parameters: Any) -> list[Row]:
+        return [*map(Row._make, self._read(f"SELECT {_COLUMNS} FROM jobs {condition}", *parameters))]
+
+    def by_ids(self, ids: Sequence[str]) -> list[Row]:
+        chunks = (ids[start : start + IDS_AT_ONCE] for start in range(0, len(ids), IDS_AT_ONCE))
+        return [row for some in chunks for row in self._rows(f"WHERE id IN {_marks(len(some))}", *some)]
+
+    def by_key(self, key: str, scope: str | None) -> Row | None:
+        condition = "key = ? AND key_scope != '' AND key_scope = coalesce(?, key_scope)"
+        return next(iter(self._rows(f"WHERE {condition} ORDER BY number DESC LIMIT 1", key, scope)), None)
+
+    def unshelved(self) -> list[Row]:
+        return self._rows(
+            "WHERE number IN (SELECT number FROM jobs WHERE state = 'running' UNION ALL "
+            "SELECT number FROM jobs INDEXED BY jobs_by_time WHERE state = 'waiting' AND is_shelved = 0) "
+            "ORDER BY number"
+        )
+
+    def shelved(self, until: float, most: int) -> list[Row]:
+        return self._rows(
+            f"INDEXED BY jobs_by_time WHERE state = 'waiting' AND is_shelved = 1 AND {_DUE} <= ? "
+            f"ORDER BY {_DUE}, number LIMIT ?",
+            until,
+            most,
+        )
+
+    def shelved_of(self, program: str) -> list[Row]:
+        return self._rows("WHERE state = 'waiting' AND is_shelved AND program = ?", program)
+
+    def schedules(self) -> list[ScheduleRow]:
+        return [*map(ScheduleRow._make, self._read("SELECT * FROM schedules"))]
+
+    def counts(self) -> dict[str, int]:
+        """Return how many jobs are waiting, and how many have failed."""
+        return dict(self._read("SELECT state, jobs FROM job_counts"))
+
+    def first_due_at(self) -> float | None:
+        """Return the earliest time at which one of the waiting jobs was due, or will be."""
+        sql = (
+            f"SELECT {_DUE} FROM jobs INDEXED BY jobs_by_time "
+            f"WHERE state = 'waiting' AND is_shelved = ? AND is_job ORDER BY {_DUE} LIMIT 1"
+        )
+        return min((at for is_shelved in (0, 1) for (at,) in self._read(sql, is_shelved)), default=None)
+
+    def has_expired(self, unix_s: float) -> bool:
+        return bool(self._read(f"{_EXPIRED} LIMIT 1", unix_s))
+
+    def check_room(self, size: int) -> None:
+        """Raise KvsError unless the disk, or the file itself, has room for new jobs of so many bytes."""
+        with self._as_kvs_error():
+            disk = os.statvfs(self.path)
+        if disk.f_bavail * disk.f_frsize < ROOM_BYTES + 2 * size:
+            [(free_pages,)] = self._read("PRAGMA freelist_count")
+            if free_pages * PAGE_BYTES < ROOM_BYTES - RESERVE_BYTES + 2 * size:
+                raise self._full()
+
+    # --- for the thread that commits ---
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._as_kvs_error(), self._writer.transaction():
+            yield self._writer
+
+    def commit(self, changes: Commit) -> None:
+        """Write all changes or none."""
+        with self._transaction() as writer:
+            if changes.removed:
+                writer.executemany("DELETE FROM jobs WHERE id = ?", [(id,) for id in changes.removed])
+            for start in range(0, len(changes.rows), ROWS_AT_ONCE):
+                rows = changes.rows[start : start + ROWS_AT_ONCE]
+                writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
+            for name, row in changes.schedules.items():
+                if row is None:
+                    writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
+                else:
+                    writer.execute(f"INSERT OR REPLACE INTO schedules VALUES {_marks(len(row))}", row)
+            if changes.uses:
+                uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
+                writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
+        if self.is_durable:  # as `synchronous=FULL` would, but without keeping the store from writing
+            with self._as_kvs_error():
+                os.fdatasync(self._log)
+
+    def remove_expired(self, unix_s: float) -> bool:
+        """Delete some of the rows whose time is over, and return whether there may be more."""
+        with self._transaction() as writer:
+            sql = f"DELETE FROM jobs WHERE number IN ({_EXPIRED} LIMIT {EXPIRED_AT_ONCE})"
+            return writer.execute(sql, (unix_s,)).rowcount == EXPIRED_AT_ONCE
+
+    def renew_uses(self, programs: set[str], unix_s: float) -> None:
+        """Keep the uses of these programs, and delete those of others after `USES_KEPT_S`."""
+        with self._transaction() as writer:
+            users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
+            for start in range(0, len(kept := [*users & programs]), IDS_AT_ONCE):
+                some = kept[start : start + IDS_AT_ONCE]
+                writer.execute(
+                    f"UPDATE uses SET unix_s = ? WHERE program IN {_marks(len(some))}", [unix_s, *some]
+                )
+            writer.execute("DELETE FROM uses WHERE unix_s < ?", (unix_s - USES_KEPT_S,))
+
+    # --- for the thread that makes lists ---
+
+    def interrupt_lists(self) -> None:
+        """Let the present statement fail. Any thread may call it."""
+        if self.is_open:
+            self._lister.interrupt()
+
+    def needs(self) -> set[tuple[str, str]]:
+        """Return the program and the function of each open or failed job."""
+        sql = "SELECT DISTINCT program, function FROM jobs WHERE state IN ('waiting', 'running', 'failed')"
+        with self._as_kvs_error():
+            return {*self._lister.execute(sql)}
+
+    def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
+        """Return rows without inputs, headers and arguments, and `JobPage.next_page`."""
+        most, order = min(request.limit or MAX_PAGE, MAX_PAGE), "<" if request.newest_first else ">"
+        function, ids = request.function, request.ids[:]
+        optional: list[tuple[Any, str, list[Any]]] = [
+            (True, "is_job AND (expires_at = 0 OR expires_at > ?)", [unix_s]),
+            (request.state, "state = ?", [request.state]),
+            (function, "(function = ? OR instr(function, ?) = 1)", [function, function + GENERATED_MARK]),
+            (request.since, "max(accepted_at, ended_at) >= ?", [request.since]),
+            (ids, f"id IN {_marks(len(ids))}", ids),
+            (request.page, f"number {order} ?", [request.page]),
+        ]
+        conditions = [each[1:] for each in optional if each[0]]
+        sql = (
+            f"SELECT number, {', '.join(Row._fields[:-3])}, x'', x'', x'' FROM jobs "
+            f"WHERE {' AND '.join(text for text, _ in conditions)} "
+            f"ORDER BY number {'DESC' if request.newest_first else ''} LIMIT {most + 1}"
+        )
+        rows: list[Row] = []
+        last = size = 0
+        parameters = [each for _, values in conditions for each in values]
+        with self._as_kvs_error(), contextlib.closing(self._lister.execute(sql, parameters)) as found:
+            for number, *fields in found:
+                if len(rows) == most or size > MAX_PAGE_BYTES:
+                    return rows, last
+                rows.append(Row._make(fields))
+                last, size = number, size + len(rows[-1].answer)
+        return rows, 0
+
+
+_EXPIRED: Final = (
+    "SELECT number FROM jobs WHERE expires_at > 0 AND expires_at <= ?1 "
+    f"AND (key_scope = '' OR ended_at + {REMEMBERED_S} <= ?1)"
+)
+
+
+def _marks(count: int) -> str:
+    return f"({','.join('?' * count)})"
+
+
+@lru_cache(maxsize=ROWS_AT_ONCE)
+def _upsert(count: int) -> str:
+    values = ",".join([_marks(len(Row._fields))] * count)
+    return f"INSERT INTO jobs ({_COLUMNS}) VALUES {values} ON CONFLICT (id) DO UPDATE SET {_UPDATES}"
+
+
+def _sync_folder(path: str) -> None:
+    folder = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)

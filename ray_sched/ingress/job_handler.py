@@ -1,0 +1,358 @@
+"""Carries out the commits of the `Ledger`, and answers the requests of `jobs.proto`.
+
+A commit begins at once if a reply or a run waits for it. Other changes wait for `LAZY_S`, so that they share
+one. Without `kvs.path` nothing is synced, and neither runs nor the replies to calls wait.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final, Protocol
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.programs import detached, is_program
+from ray_sched.core.jobs import rows
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.jobs.schedules import Schedules, listed
+from ray_sched.core.placement.executor import Address
+from ray_sched.errors import BadMessageError, KvsError, RaySchedError
+from ray_sched.ingress.job_file import JobFile
+from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
+from ray_sched.observe.metrics import Sample
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import jobs_pb2 as pb
+from ray_sched.wire.codec import OK, Reply, check_names, parse, refusal
+
+log = logging.getLogger(__name__)
+
+LAZY_S: Final = 0.01
+AFTER_FAILURE_S: Final = 1.0
+SETTLE_S: Final = 2.0
+"""Longest time that a request waits for the store to take the results of jobs that have ended before it."""
+USES_PERIOD_S: Final = 3600.0
+
+InLoop = Callable[[Callable[[float], Any]], None]
+Waiter = Callable[[RaySchedError | None, float], None]
+"""Gets the error of a commit, if it has failed, and the time."""
+Message = tuple[Address, bytes, bytes]
+
+
+class JobOutside(Protocol):
+    def reply(self, peer: Peer, reply: Reply) -> None: ...
+
+    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+        """Remove keys from the store, and call a function in the loop, also if that has failed."""
+
+
+class DiskThread:
+    """A thread that works for the loop. Without `in_loop`, the work is done at once."""
+
+    def __init__(self, name: str, in_loop: InLoop | None) -> None:
+        self._in_loop = in_loop
+        self._thread = ThreadPoolExecutor(1, name)
+
+    def run(self, work: Callable[[], Any], done: Callable[[Future[Any], float], object], now: float) -> None:
+        if (in_loop := self._in_loop) is not None:
+            self._thread.submit(work).add_done_callback(lambda result: in_loop(partial(done, result)))
+            return
+        result: Future[Any] = Future()
+        try:
+            result.set_result(work())
+        except RaySchedError as error:
+            result.set_exception(error)
+        done(result, now)
+
+    def close(self) -> None:
+        """Wait for the work that was given. Further work is done at once."""
+        self._thread.shutdown()
+        self._in_loop = None
+
+
+class JobHandler:
+    """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
+
+    def __init__(
+        self, config: Config, owner: CallOwner, file: JobFile, outside: JobOutside, counts: Counts,
+        send: Callable[[Address, bytes, bytes], None], in_loop: InLoop | None,
+    ) -> None:  # fmt: skip
+        self.file = file
+        self.ledger = Ledger(config, owner, file)
+        self.schedules = Schedules(self.ledger)
+        self.due_at = math.inf
+        """When `flush` has to begin a commit, or to go on with a request."""
+        self._max_name_bytes = config.constants.max_name_bytes
+        self._owner = owner
+        self._outside = outside
+        self._counts = counts
+        self._send = send
+        self._commits, self._lists = DiskThread("job-commits", in_loop), DiskThread("job-lists", in_loop)
+        self._waiters: list[Waiter] = []
+        """For the next commit."""
+        self._committing: list[Waiter] | None = None
+        """For the one that is under way."""
+        self._unsettled: deque[tuple[float, Waiter]] = deque()
+        self._at_gates: list[tuple[int, Message]] = []
+        self._lazy_at = math.inf
+        self._renew_at = 0.0
+        self._is_expiring = False
+        self._figures: tuple[dict[str, int], float | None] = {}, None
+        self._figures_of = 0
+        """The number of the commit after the one that `_figures` has."""
+
+    # --- commits ---
+
+    def pass_gates(self, messages: list[Message]) -> list[Message]:
+        """Return the messages to executors that may leave now. The others follow their commits, in order."""
+        gates = self.ledger.gates
+        self._at_gates += [(gates[each[0]], each) for each in messages if each[0] in gates]
+        return [each for each in messages if each[0] not in gates]
+
+    def after_commit(self, waiter: Waiter) -> None:
+        """Call a function when all changes so far are on the disk, or cannot be written."""
+        self._waiters.append(waiter)
+        self.due_at = -math.inf
+
+    def when_settled(self, waiter: Waiter, now: float) -> None:
+        """The same, including the ends of jobs whose results are on their way to the store."""
+        self._unsettled.append((now, waiter))
+        self.due_at = -math.inf
+
+    def flush(self, now: float) -> None:
+        """Begin a commit if one is due. The journal has to have the changes."""
+        ledger, unsettled = self.ledger, self._unsettled
+        first_end = next(iter(ledger.unstored.values()), math.inf)
+        while unsettled and (unsettled[0][0] < first_end or now >= unsettled[0][0] + SETTLE_S):
+            self._waiters.append(unsettled.popleft()[1])
+        if self._lazy_at == math.inf and ledger.has_changes:
+            self._lazy_at = now + LAZY_S
+        self.due_at = unsettled[0][0] + SETTLE_S if unsettled else math.inf
+        if self._committing is not None:  # its end wakes the loop
+            return
+        if self._waiters or ledger.gates or now >= self._lazy_at:
+            self._commit(now)
+        else:
+            self.due_at = min(self.due_at, self._lazy_at)
+
+    def _commit(self, now: float, *, is_last: bool = False) -> None:
+        self._committing, self._waiters, self._lazy_at = self._waiters, [], math.inf
+        if changes := self.ledger.take(now, is_last=is_last):
+            work = partial(self.file.commit, changes)
+            self._commits.run(work, lambda result, now: self._on_commit(_error_of(result), now), now)
+        else:
+            self._on_commit(None, now)
+
+    def _on_commit(self, error: RaySchedError | None, now: float) -> None:
+        waiters, self._committing, self.due_at = self._committing or [], None, -math.inf
+        if error is None:
+            self.ledger.on_committed(now)
+            held, self._at_gates = self._at_gates, []
+            for number, message in held:
+                if number < self.ledger.number:
+                    self._send(*message)
+                else:
+                    self._at_gates.append((number, message))
+        else:
+            self._counts.warn("jobs cannot be written", error)
+            self.ledger.on_failed(error, now)
+            self._at_gates, self._lazy_at = [], now + AFTER_FAILURE_S
+            waiters, self._waiters = waiters + self._waiters, []
+        for waiter in waiters:
+            waiter(error, now)
+
+    def tick(self, now: float) -> None:
+        """Do what is due at each heartbeat."""
+        file, unix_s = self.file, self.ledger.unix_s(now)
+        try:
+            self.ledger.tick(now)
+            if not self._owner.is_draining:
+                self.schedules.tick(now)
+            self._read_figures()
+            if not self._is_expiring and file.has_expired(unix_s):
+                self._expire(now)
+        except KvsError as error:
+            self._counts.warn("jobs cannot be read", error)
+        if now >= self._renew_at:
+            self._renew_at = now + USES_PERIOD_S
+            self._lists.run(file.needs, self._renew_uses, now)
+        self.due_at = -math.inf
+
+    def _expire(self, now: float) -> None:
+        def on_removed(result: Future[bool], now: float) -> None:
+            self._is_expiring, self._figures_of = False, 0
+            if not self._has_failed(result) and result.result() and not self._owner.is_draining:
+                self._expire(now)
+
+        self._is_expiring = True
+        self._commits.run(partial(self.file.remove_expired, self.ledger.unix_s(now)), on_removed, now)
+
+    def _renew_uses(self, needs: Future[set[tuple[str, str]]], now: float) -> None:
+        if not self._has_failed(needs):
+            programs = {program for program, _ in needs.result()}
+            programs.update(row.program for row in self.schedules.by_name.values())
+            work = partial(self.file.renew_uses, programs, self.ledger.unix_s(now))
+            self._commits.run(work, lambda result, now: self._has_failed(result), now)
+
+    def _has_failed(self, result: Future[Any]) -> bool:
+        if (error := _error_of(result)) is not None:
+            self._counts.warn("old jobs cannot be removed", error)
+        return error is not None
+
+    def finish_commit(self) -> None:
+        """Wait for the commit that is under way. Its end is then in the loop's mailbox."""
+        self.file.interrupt_lists()
+        self._lists.close()
+        self._commits.close()
+
+    def close(self, now: float) -> bool:
+        """Commit what is left, and return whether that has worked."""
+        errors: list[RaySchedError | None] = []
+        if self.file.is_open:
+            self.after_commit(lambda error, now: errors.append(error))
+            self._commit(now, is_last=True)
+            self.file.close()
+        return errors == [None]
+
+    def take_back(self, now: float) -> None:
+        """Let the jobs wait again whose runs have not left."""
+        self.ledger.take_back(now)
+        self._at_gates = []
+
+    # --- requests ---
+
+    def reply_after_commit(self, peer: Peer, body: bytes) -> None:
+        self.after_commit(
+            lambda error, now: self._outside.reply(peer, Reply(body) if error is None else refusal(error))
+        )
+
+    def on_list(self, body: bytes, peer: Peer, now: float) -> None:
+        request = parse(pb.ListJobs, body)
+        if request.state not in ("", *rows.STATES):
+            raise BadMessageError(f"{request.state!r} is no state of a job: give {', '.join(rows.STATES)}")
+
+        def page(unix_s: float) -> bytes:
+            found, next_page = self.file.page(request, unix_s)
+            return pb.JobPage(jobs=map(_listed, found), next_page=next_page).SerializeToString()
+
+        def reply(result: Future[bytes], now: float) -> None:
+            error = _error_of(result)
+            self._outside.reply(peer, Reply(result.result()) if error is None else refusal(error))
+
+        self.when_settled(
+            lambda _, now: self._lists.run(partial(page, self.ledger.unix_s(now)), reply, now), now
+        )
+
+    def on_retry(self, body: bytes, peer: Peer, now: float) -> None:
+        ids, ledger, retried = [*dict.fromkeys(parse(pb.Retry, body).ids)], self.ledger, pb.Retried()
+
+        def failed_ones(now: float) -> list[str]:
+            for id in ids:
+                if id not in retried.refused and (reason := ledger.why_not_again(id, now)):
+                    retried.refused[id] = reason
+            return [id for id in ids if id not in retried.refused]
+
+        def remove_errors(error: RaySchedError | None, now: float) -> None:
+            if error is not None:
+                raise error
+            keys = [header_of(row.header).key_of(row.id) for row in self.file.by_ids(failed_ones(now))]
+            self._outside.remove_results(keys, self._refusing(peer, run_again))
+
+        def run_again(now: float) -> None:
+            retried.ids.extend(failed_ones(now))  # another request may have been faster
+            for id in retried.ids:
+                ledger.run_again(id, now)
+            self.reply_after_commit(peer, retried.SerializeToString())
+
+        self.when_settled(self._refusing(peer, remove_errors), now)
+
+    def _refusing(self, peer: Peer, step: Callable[..., None]) -> Callable[..., None]:
+        """Return a later step of a request, whose error is the reply."""
+
+        def take(*arguments: Any) -> None:
+            try:
+                step(*arguments)
+            except RaySchedError as error:
+                self._outside.reply(peer, refusal(error))
+
+        return take
+
+    def on_schedule(self, body: bytes, peer: Peer, now: float) -> None:
+        message = parse(pb.Schedule, body)
+        check_names(self._max_name_bytes, message.name, message.cron, message.timezone)
+        row = self.schedules.row_of(message, now)
+        if self.file.is_durable and row != self.schedules.by_name.get(row.name):
+            self.file.check_room(message.ByteSize())
+        self._set_schedule(row.name, row, peer, listed(row).SerializeToString())
+
+    def on_unschedule(self, body: bytes, peer: Peer, now: float) -> None:
+        name = parse(pb.Unschedule, body).name
+        reply = cb.GenericResponse(success=name in self.schedules.by_name)
+        self._set_schedule(name, None, peer, reply.SerializeToString())
+
+    def _set_schedule(self, name: str, row: rows.ScheduleRow | None, peer: Peer, reply: bytes) -> None:
+        before = self.schedules.by_name.get(name)
+        self.schedules.set(name, row)
+        self.after_commit(lambda error, now: None if error is None else self.schedules.set(name, before))
+        self.reply_after_commit(peer, reply)
+
+    def on_list_schedules(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        schedules = [listed(row) for _, row in sorted(self.schedules.by_name.items())]
+        return pb.ScheduleList(schedules=schedules).SerializeToString()
+
+    def on_uses(self, body: bytes, peer: Peer, now: float) -> None:
+        uses = parse(pb.Uses, body)
+        if not is_program(uses.program):
+            raise BadMessageError(f"{uses.program[:100]!r} is not the id of a program")
+        check_names(self._max_name_bytes, *uses.keys)
+        for key in uses.keys:
+            self.ledger.use(detached(uses.program), key, now)
+        self.reply_after_commit(peer, OK.body)
+
+    # --- reports ---
+
+    def _read_figures(self) -> None:
+        if self._figures_of != self.ledger.number and self.file.is_open:
+            self._figures = self.file.counts(), self.file.first_due_at()
+            self._figures_of = self.ledger.number - (self._committing is not None)
+
+    def status(self, now: float) -> dict[str, Any]:
+        self._read_figures()
+        return self._status(now)
+
+    def _status(self, now: float) -> dict[str, Any]:
+        (counts, first_due_at), unix_s = self._figures, self.ledger.unix_s(now)
+        return {
+            "failed_jobs": counts.get(rows.FAILED, 0),
+            "waiting_jobs": counts.get(rows.WAITING, 0),
+            "oldest_waiting_job_s": round(max(0.0, unix_s - (first_due_at or unix_s)), 3),
+        }
+
+    def samples(self, now: float) -> Iterator[Sample]:
+        """Yield the metrics, as of the last heartbeat. Any thread may call it."""
+        status = self._status(now)
+        yield Sample("failed_jobs", status["failed_jobs"])
+        yield Sample("waiting_jobs", status["waiting_jobs"])
+        yield Sample("oldest_waiting_job_seconds", status["oldest_waiting_job_s"])
+
+
+def _error_of(result: Future[Any]) -> RaySchedError | None:
+    error = result.exception()
+    if error is None or isinstance(error, RaySchedError):
+        return error
+    log.error("work on the file of jobs has failed", exc_info=error)  # a bug
+    return KvsError(f"the file of jobs cannot be used: {error!r}")
+
+
+def _listed(row: rows.Row) -> pb.Job:
+    fields = {name: getattr(row, name) for name in pb.Job.DESCRIPTOR.fields_by_name if name != "traceback"}
+    try:
+        traceback = parse(cb.Value, row.answer).error.traceback
+    except BadMessageError:
+        traceback = ""
+    return pb.Job(**fields, traceback=traceback)

@@ -1,0 +1,59 @@
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from ray_sched.core.jobs.cron import Cron
+from ray_sched.errors import BadMessageError
+
+
+def unix_s(text: str) -> float:
+    return datetime.fromisoformat(f"2027-{text}").timestamp()
+
+
+@pytest.mark.parametrize(
+    ("expression", "start", "times"),
+    [
+        # The clocks go from 2:00 to 3:00.
+        ("30 2 * * *", "03-27 12:00+01:00", ["03-28 03:00+02:00", "03-29 02:30+02:00"]),
+        ("0 30 2 * * *", "03-27 12:00+01:00", ["03-28 03:00+02:00", "03-29 02:30+02:00"]),
+        ("*/20 2 * * *", "03-27 12:00+01:00", ["03-28 03:00+02:00", "03-29 02:00+02:00"]),
+        ("0 2,3 * * *", "03-27 12:00+01:00", ["03-28 03:00+02:00", "03-29 02:00+02:00"]),
+        ("30 * * * *", "03-28 01:00+01:00", ["03-28 01:30+01:00", "03-28 03:30+02:00"]),
+        # They go from 3:00 to 2:00.
+        ("30 2 * * *", "10-30 12:00+02:00", ["10-31 02:30+02:00", "11-01 02:30+01:00"]),
+        ("30 2 * * *", "10-31 02:10+01:00", ["11-01 02:30+01:00"]),
+        ("0 */2 * * *", "10-31 01:00+02:00", ["10-31 02:00+02:00", "10-31 04:00+01:00"]),
+        ("30 * * * *", "10-31 02:00+02:00", ["10-31 02:30+02:00", "10-31 02:30+01:00", "10-31 03:30+01:00"]),
+        ("30 0-23 * * *", "10-31 02:45+02:00", ["10-31 02:30+01:00", "10-31 03:30+01:00"]),
+    ],
+)
+def test_a_change_of_the_clocks(expression: str, start: str, times: list[str]) -> None:
+    cron, at = Cron(expression, "Europe/Berlin"), unix_s(start)
+    assert [at := cron.after(at) for _ in times] == [*map(unix_s, times)]
+
+
+def test_the_default_is_utc() -> None:
+    assert Cron("0 4 * * *", "").after(unix_s("07-01 00:00+00:00")) == unix_s("07-01 04:00+00:00")
+
+
+@pytest.mark.parametrize(
+    ("expression", "latest"),
+    [("* * * * * *", "09-09 09:09:09"), ("*/5 * * * *", "09-09 09:05"), ("0 0 1 1 *", "01-01 00:00")],
+)
+def test_the_latest_missed_time(expression: str, latest: str) -> None:
+    first, until = unix_s("01-01 00:00+00:00"), unix_s("09-09 09:09:09.500+00:00")
+    assert Cron(expression, "").latest(first, until) == unix_s(f"{latest}+00:00")
+
+
+@pytest.mark.parametrize("expression", ["", "* * * *", "61 * * * *", "0 0 30 2 *", "*/0 * * * *", "@daily"])
+def test_a_wrong_expression(expression: str) -> None:
+    with pytest.raises(BadMessageError, match="is not a cron expression"):
+        Cron(expression, "")
+
+
+@pytest.mark.parametrize("timezone", ["Berlin", "Europe", "/UTC", "x" * 300])
+def test_a_wrong_time_zone(timezone: str) -> None:
+    with pytest.raises(BadMessageError, match="is not a time zone"):
+        Cron("* * * * *", timezone)

@@ -1,0 +1,125 @@
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ray_sched.core.jobs.rows import Commit
+from ray_sched.errors import RaySchedError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import jobs_pb2 as pb
+from tests.core.group import arguments, given, header
+from tests.core.jobs.head import DAY, HOUR, START, Head
+
+
+def schedule(
+    head: Head, cron: str = "0 * * * *", argument: int = 1, timezone: str = "", **fields: Any
+) -> None:
+    message = pb.Schedule(name="report", cron=cron, timezone=timezone, header=header(**fields).raw)
+    message.arguments = arguments(argument).SerializeToString()
+    head.ask(head.handler.jobs.on_schedule, message)
+
+
+def listed(head: Head) -> list[pb.Schedule]:
+    return [
+        *pb.ScheduleList.FromString(
+            head.ask(head.handler.jobs.on_list_schedules, pb.ListSchedules())
+        ).schedules
+    ]
+
+
+def test_each_time_makes_a_job_in_one_commit_with_the_advance(head: Head) -> None:
+    schedule(head)
+    commits: list[Commit] = []
+    head.before_commit = commits.append
+    head.later(HOUR - 5)
+    assert not head.running
+    head.later(5)
+    (commit,) = commits
+    assert len(commit.rows) == len(commit.schedules) == 1
+    first = head.finish()
+    head.later(HOUR)
+    (now,) = listed(head)
+    assert (now.function, now.timezone, now.last_at, now.next_at) == (
+        "f",
+        "UTC",
+        START + 2 * HOUR,
+        START + 3 * HOUR,
+    )
+    assert {id: job.schedule for id, job in head.jobs().items()} == {first: "report", now.last_job: "report"}
+    assert not head.answers  # its program is not told
+
+
+def test_after_an_outage_the_latest_missed_time_runs_once(head: Head) -> None:
+    schedule(head)
+    head.lose_power(3 * DAY + 600)
+    schedule(head)  # as a program does at its start
+    for _ in range(3):
+        head.later(1)
+        head.finish_all()
+    assert len(head.runs) == 1 and listed(head)[0].last_at == START + 3 * DAY
+
+
+def test_a_time_is_skipped_while_the_job_before_it_is_open(head: Head) -> None:
+    schedule(head, retries=1)
+    for _ in range(3):
+        head.later(HOUR)
+    head.lose_power()
+    head.later(HOUR)
+    (now,) = listed(head)
+    assert (now.skipped, now.skipped_at, len(head.jobs())) == (3, START + 4 * HOUR, 1)
+    head.finish()
+    head.later(HOUR)
+    assert len(head.jobs()) == 2
+
+
+def test_a_job_that_only_the_journal_has_is_not_made_again(head: Head) -> None:
+    schedule(head)
+    head.is_disk_full = True
+    head.later(HOUR)
+    head.is_disk_full = False
+    head.restart_ingress()
+    head.later(5)
+    assert len(head.finish_all()) == 1 and not listed(head)[0].skipped
+
+
+@pytest.mark.parametrize(("day", "runs_at"), [(72, 1.0), (289, 0.5)], ids=["28 March", "31 October"])
+def test_a_night_in_which_the_clocks_change_has_one_job(head: Head, day: int, runs_at: float) -> None:
+    midnight = START - 8 * HOUR + day * DAY  # in UTC
+    head.lose_power(midnight - 2 * HOUR - head.unix_s)
+    schedule(head, "30 2 * * *", timezone="Europe/Berlin")
+    for _ in range(30):
+        head.later(900)
+        head.finish_all()
+    assert len(head.runs) == 1 and listed(head)[0].last_at == midnight + runs_at * HOUR
+
+
+def test_a_name_is_replaced_and_removed(head: Head) -> None:
+    schedule(head)
+    schedule(head, "30 8 * * *", argument=2)
+    head.lose_power()
+    head.later(HOUR / 2)
+    assert [*map(given, head.runs)] == [[2]] and len(listed(head)) == 1
+    replies = [head.ask(head.handler.jobs.on_unschedule, pb.Unschedule(name="report")) for _ in range(2)]
+    assert [cb.GenericResponse.FromString(reply).success for reply in replies] == [True, False]
+    head.lose_power()
+    assert not listed(head)
+
+
+def test_a_time_during_a_stop_runs_after_the_next_start(head: Head) -> None:
+    schedule(head)
+    head.owner.drain(head.now)
+    head.later(HOUR)
+    head.down_and_up()
+    head.later(1)
+    assert len(head.finish_all()) == 1
+
+
+def test_a_refused_schedule_changes_nothing(head: Head) -> None:
+    schedule(head)
+    with pytest.raises(RaySchedError, match="no key, delay"):
+        schedule(head, key="k")
+    head.is_disk_full = True
+    with pytest.raises(RaySchedError, match="the disk is full"):
+        schedule(head, "* * * * *")
+    assert [each.cron for each in listed(head)] == ["0 * * * *"]
