@@ -111,7 +111,8 @@ class Results:
         return call in self._watchers
 
     def on_written(self, write: Write, error: str, now: float) -> None:
-        """The store has taken a result, or has refused it for good."""
+        """The store has taken a result, or has refused it for good. Then a job's row has it, if it is
+        small."""
         call = write.call
         assert call is not None
         if call.state == FORGOTTEN:  # it was refused after all
@@ -120,7 +121,7 @@ class Results:
         stored, header = answer_forms.stored_at(write.key), call.header
         if call in self._unwritten:
             self._unwritten.remove(call)
-            if error:
+            if error and not (header.is_job and not header.to.key and len(call.answer) <= SENT_WHOLE_BYTES):
                 lost = failure(f"its result cannot be stored at the key {write.key!r}: {error}")
                 self._table.transition([call], STORE, now, (pb.Outcome.FAILED, error), [lost])
             answer = call.answer if len(call.answer) <= SENT_WHOLE_BYTES else stored

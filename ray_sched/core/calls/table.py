@@ -45,7 +45,8 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
 WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
-"""Except for a call that may have to make its large result again, and for a failed job."""
+"""Except for a call that may have to make its large result again, and for a job until its result is
+stored."""
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
 """The other kinds of records."""
@@ -116,7 +117,8 @@ class CallTable:
         else:
             is_retry, needs_arguments = event in (RETRY, REMAKE), event not in WITHOUT_ARGUMENTS
             if calls and calls[0].header.is_kept:
-                needs_arguments |= event == END and calls[0].header.is_job and detail[0] != Outcome.DONE
+                if event in (END, STORE) and calls[0].header.is_job:  # a failed one can be run again
+                    needs_arguments = event == END or detail[0] != Outcome.DONE
                 if self.changed is not None:
                     self.changed.update(dict.fromkeys(calls))
             for call, value in zip(calls, values or repeat(None), strict=False):

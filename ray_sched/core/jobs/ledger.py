@@ -46,6 +46,8 @@ RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
 """The pause of a call whose start could not be written."""
+MAX_ANSWER_BYTES: Final = 1 << 20
+"""Of an error, or of a result that the store lacks, in a row."""
 INTERRUPTED: Final = "the group ended while this call ran"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
@@ -206,6 +208,8 @@ class Ledger:
             attempts += was_sent or kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
             expires_at = ended_at + self._kept_s(header, state)
             answer = call.answer if answer_forms.is_result(call.answer) else b""
+            if len(answer) > MAX_ANSWER_BYTES:
+                answer = failure(error or "its result is not in the store, which was full or did not answer")
         elif self.owner.state_of(call) == SENT:
             state, attempts = states.RUNNING, attempts + 1
         else:

@@ -40,7 +40,7 @@ class Row(NamedTuple):
     """True while it is not nearly due: it need not be in memory."""
     error: str
     answer: bytes
-    """The error value of a call that has ended with one. A result is in the store."""
+    """The error value of a call that has ended with one. A result is here only if the store lacks it."""
     inputs: bytes
     """See `kept_inputs.py`."""
     header: bytes

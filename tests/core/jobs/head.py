@@ -40,6 +40,7 @@ class Head(Ignore):
         self.runs: list[RunRequest] = []
         self.answers: dict[str, bytes] = {}
         self.store: dict[str, bytes] = {}
+        self.store_error = ""
         self.is_store_stuck = self.is_disk_full = False
         self.before_commit: Callable[[Commit], None] = lambda changes: None
         self.replies: list[Reply] = []
@@ -139,9 +140,10 @@ class Head(Ignore):
     def _answer_writes(self) -> None:
         while self._writes and not self.is_store_stuck:
             write = self._writes.pop(0)
-            self.store[write.key] = write.content
+            if not self.store_error:
+                self.store[write.key] = write.content
             if write.call is not None:
-                self.owner.results.on_written(write, "", self.now)
+                self.owner.results.on_written(write, self.store_error, self.now)
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         for key in keys:

@@ -96,6 +96,16 @@ def test_new_jobs_leave_the_last_room_to_accepted_ones(head: Head, monkeypatch: 
     assert head.finish_all() == ["a", "b"]
 
 
+def test_a_result_that_the_store_refuses_is_in_the_row_or_fails_its_job(head: Head) -> None:
+    head.submit("small", "large")
+    head.store_error = "the store is full"
+    head.finish(7)
+    head.finish(bytes(100_000))
+    head.lose_power()
+    assert head.result("small") == value(7) and "the store is full" in error_of(head.result("large"))
+    assert head.retry("large").ids and given(head.runs[-1]) == ["large"]
+
+
 # --- restarts ---
 
 
