@@ -43,6 +43,8 @@ _OPEN: Final = 1
 _WRITER: Final = 2
 _STORE: Final = 3
 _POLL_S: Final = 0.0002
+_TURN_S: Final = 120.0
+"""Longest wait for another connection, which may be checking or converting a large file."""
 
 # https://www.sqlite.org/fileformat.html
 _FILE_HEADER: Final = struct.Struct(">16s2xB41xI")
@@ -52,6 +54,8 @@ _LOG_HEADER: Final = struct.Struct(">8xI4x8s8x")
 _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
 """The number of the page, and the salt."""
 _MAGIC: Final = b"SQLite format 3\0"
+_MODE_OFFSET: Final = 18
+_ROLLBACK_MODE: Final = 1
 _WAL_MODE: Final = 2
 _MAX_PAGE_BYTES: Final = 1 << 16
 _TABLE_LEAF: Final = b"\x0d"
@@ -60,9 +64,8 @@ _TABLE_LEAF: Final = b"\x0d"
 class _Locks:
     """The locks of one connection. It starts with `_GATE`."""
 
-    def __init__(self, path: str, timeout_s: float) -> None:
+    def __init__(self, path: str) -> None:
         self._path = f"{path}-lock"
-        self._timeout_s = timeout_s
         while True:
             self._file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
             try:
@@ -85,8 +88,8 @@ class _Locks:
             return False
         return True
 
-    def take(self, byte: int) -> None:
-        deadline = time.monotonic() + self._timeout_s
+    def take(self, byte: int, timeout_s: float = _TURN_S) -> None:
+        deadline = time.monotonic() + timeout_s
         while not self.set(byte):
             if time.monotonic() > deadline:
                 raise sqlite3.OperationalError("database is locked")
@@ -108,7 +111,7 @@ class SharedConnection(sqlite3.Connection):
 
     def __init__(self, path: str, timeout_s: float) -> None:
         """Create the file if it is missing. If nobody has it open, set a foreign log aside first."""
-        self._locks = locks = _Locks(path, timeout_s)
+        self._locks = locks = _Locks(path)
         self._is_open = True
         try:
             # Only the owner may read values and functions. SQLite gives the files beside it the same
@@ -125,9 +128,9 @@ class SharedConnection(sqlite3.Connection):
             locks.close()
             raise
 
-    def claim(self) -> None:
+    def claim(self, timeout_s: float) -> None:
         """Become the file's only store: it reads from its memory, and would miss the writes of another."""
-        self._locks.take(_STORE)
+        self._locks.take(_STORE, timeout_s)
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -165,6 +168,19 @@ class SharedConnection(sqlite3.Connection):
                 self._locks.take(_GATE)  # of two that close at once, neither would be the last
             super().close()
             self._locks.close()
+
+
+def is_open(path: str) -> bool:
+    """Return whether a process has a `SharedConnection` to the file. Raises OSError."""
+    if not os.path.exists(f"{path}-lock"):
+        return False
+    with closing(_Locks(path)) as locks:
+        return not locks.set(_OPEN)
+
+
+def mark_as_copy(file: int) -> None:
+    """Change the header of a closed file so that no log belongs to it."""
+    os.pwrite(file, bytes([_ROLLBACK_MODE] * 2), _MODE_OFFSET)
 
 
 def read_only(path: str, timeout_s: float, *, without_log: bool = False) -> closing[sqlite3.Connection]:

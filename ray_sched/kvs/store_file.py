@@ -104,6 +104,24 @@ def open_shared(path: str, *, scratch: bool = False, timeout_s: float = 30.0) ->
     return connection
 
 
+@contextmanager
+def snapshot(path: str, timeout_s: float = 5.0) -> Iterator[sqlite3.Connection]:
+    """Yield a connection that sees one state of an existing file, of any format. Writers do not wait for it.
+
+    Raises KvsError.
+    """
+    with (
+        _as_kvs_error(path),
+        closing(SharedConnection(path, timeout_s)) as shared,
+        read_only(path, timeout_s) as reader,
+    ):
+        reader.execute("BEGIN")
+        if not _format(path, reader):
+            raise _unusable(path, "it is empty")
+        _format(path, shared)  # only a connection that has read removes the log if it is the last one
+        yield reader
+
+
 def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
     if os.path.isdir(path):
         raise KvsError(f"the store cannot open {path}: it is a folder; name a file (kvs.path)")
@@ -191,7 +209,7 @@ class StoreFile:
         self._connection = _connect(self.path, lock_timeout_s, "OFF" if scratch else "NORMAL")
         try:
             with _as_kvs_error(self.path):
-                self._connection.claim()
+                self._connection.claim(lock_timeout_s)
                 if _format(self.path, self._connection) < len(FORMATS):
                     self._upgrading.enter_context(self._connection.transaction())
                     _upgrade(self.path, self._connection)

@@ -1,0 +1,152 @@
+"""`ray-sched backup` with the files of stores; `test_stopping` has a running group."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from ray_sched.cli import backup, group_status
+from ray_sched.cli.backup import write_backup
+from ray_sched.cli.main import main
+from ray_sched.errors import KvsError
+from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.store import Store
+from ray_sched.kvs.store_file import open_shared
+from tests.kvs.test_formats import FILES
+from tests.kvs.test_shared_file import beside, keys, killed, use
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    with closing(Store(str(tmp_path / "store.db"))) as store:
+        store.put("first", LWW(1, b"v"))
+    return tmp_path / "store.db"
+
+
+def error(*args: object) -> str:
+    result = CliRunner().invoke(main, ["backup", *map(str, args)])
+    assert (result.exit_code, len(result.stderr.splitlines())) == (1, 1), result.output
+    return result.stderr
+
+
+def test_a_backup_is_one_state_of_both_writers(path: Path) -> None:
+    copy, done = path.with_name("copy"), threading.Event()
+
+    def write() -> None:
+        number = 0
+        while not done.is_set():
+            store.put(str(number := number + 1), LWW(1, bytes(3000)))
+            use(jobs, str(number))
+
+    with (
+        closing(Store(str(path))) as store,
+        closing(open_shared(str(path), scratch=True)) as jobs,
+        ThreadPoolExecutor() as pool,
+    ):
+        use(jobs, "first")
+        writing = pool.submit(write)
+        try:
+            for _ in range(5):
+                assert write_backup(str(path), str(copy)) == copy.stat().st_size
+                assert (copy.stat().st_mode & 0o777, beside(copy)) == (0o600, [])
+                with closing(sqlite3.connect(copy)) as reader:
+                    assert reader.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+                    used = {key for (key,) in reader.execute("SELECT key FROM uses")}
+                stored = keys(copy)
+                assert used <= stored and len(stored - used) <= 1
+        finally:
+            done.set()
+        writing.result()
+    assert sorted(file.name for file in path.parent.iterdir()) == ["copy", "store.db"]
+
+
+def test_a_backup_of_a_killed_group_has_what_is_in_the_log(path: Path) -> None:
+    with closing(Store(str(path))) as store:
+        store.put("second", LWW(1, b"v"))
+        left = killed(path)
+    copy = path.with_name("copy")
+    result = CliRunner().invoke(main, ["backup", str(copy), "--kvs-path", str(left)])
+    assert result.exit_code == 0, result.output
+    assert keys(copy) == keys(left) == {"first", "second"}
+
+
+def test_a_backup_that_is_put_back_does_not_get_the_later_log(path: Path) -> None:
+    copy = path.with_name("copy")
+    with closing(Store(str(path))) as store:
+        write_backup(str(path), str(copy))
+        store.put("by mistake", LWW(1, b"v"))
+        left = killed(path)
+    shutil.copy(copy, left)
+    assert (keys(left), beside(left)) == ({"first"}, ["-wal.foreign-1"])
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_a_backup_converts_neither_file(tmp_path: Path, file: Path) -> None:
+    path, copy = Path(shutil.copy(file, tmp_path)), tmp_path / "copy"
+    write_backup(str(path), str(copy))
+    assert (path.read_bytes(), beside(path)) == (file.read_bytes(), [])
+    assert copy.read_bytes()[100:] == file.read_bytes()[100:]
+    assert keys(copy) == keys(path)
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "message"),
+    [
+        ("store.db", "store.db", "a file of the store itself"),
+        ("store.db", "link", "a file of the store itself"),
+        ("store.db", "store.db-wal", "a file of the store itself"),
+        ("store.db", "other", "the store of another running group"),
+        ("store.db", ".", "it is a folder"),
+        ("store.db", "missing/copy", "No such file or directory"),
+        ("missing", "copy", "there is no file"),
+        ("text", "copy", "is not a store of ray-sched"),
+    ],
+)
+def test_wrong_files_are_refused(path: Path, source: str, target: str, message: str) -> None:
+    folder = path.parent
+    (folder / "link").symlink_to(path)
+    (folder / "text").write_text("This is not a database. " * 100)
+    with closing(Store(str(folder / "other"))):
+        before = set(folder.iterdir())
+        assert message in error(folder / target, "--kvs-path", folder / source)
+        assert set(folder.iterdir()) == before
+
+
+def test_a_backup_that_fails_leaves_the_one_before(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(file: int) -> None:
+        raise OSError(28, "No space left on device")
+
+    copy = path.with_name("copy")
+    copy.write_text("the one before")
+    monkeypatch.setattr(backup, "mark_as_copy", fail)
+    with pytest.raises(KvsError, match=r"cannot write the backup .*: No space left"):
+        write_backup(str(path), str(copy))
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=2_000_000))
+    assert "it needs 8 MB, and its disk has 2 MB free" in error(copy, "--kvs-path", path)
+    assert copy.read_text() == "the one before"
+    assert set(path.parent.iterdir()) == {path, copy}
+
+
+@pytest.mark.parametrize(
+    ("answers", "message"),
+    [
+        ({}, "uses an Anna"),
+        ({"kvs": {"path": ""}}, "has no kvs.path"),
+        ({"kvs": {"path": "/on/another/machine"}}, "run this command there"),
+        ({"kvs": {"error": "not answering"}}, "name it with --kvs-path"),
+    ],
+)
+def test_a_group_without_a_file_here_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: dict[str, object], message: str
+) -> None:
+    group = SimpleNamespace(handles=answers, ask=lambda *_: answers)
+    monkeypatch.setattr(group_status, "attached", lambda config: nullcontext(group))
+    assert message in error(tmp_path / "copy")
