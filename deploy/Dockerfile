@@ -10,7 +10,8 @@ RUN pip install --no-cache-dir --no-deps --no-build-isolation ./install
 COPY deploy/group.yaml deploy/healthy.py ./
 USER ray
 VOLUME /store
-ENV RAY_SCHED_STOP_TIMEOUT_S=6
+# Short enough for the 10 s that Docker waits by default. compose.yaml and kuberay.yaml allow more.
+ENV RAY_SCHED_STOP_TIMEOUT_S=4
 # The group listens at the container's own address, where other containers reach it by name.
 CMD exec ray-sched up --host "$(hostname -i | cut -d' ' -f1)" --kvs-path /store/kvs
 HEALTHCHECK --start-period=60s --timeout=20s CMD python /home/ray/healthy.py

@@ -6,6 +6,8 @@ services:
     build: {context: .., dockerfile: deploy/Dockerfile}
     init: true          # ends what functions leave behind
     shm_size: 1gb       # for large values
+    environment: {RAY_SCHED_STOP_TIMEOUT_S: "20"}   # for running calls
+    stop_grace_period: 50s                          # twice that, and 10 s
     volumes: ["store:/store"]
   client:
     image: ray-sched:0.2.0

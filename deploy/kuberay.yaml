@@ -19,6 +19,7 @@ spec:
     template:
       spec:
         securityContext: {fsGroup: 100}  # the image's user may write to the volume
+        terminationGracePeriodSeconds: 50  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
         containers:
           - name: ray-head
             image: REGISTRY/ray-sched:0.2.0
@@ -27,8 +28,13 @@ spec:
               - >-
                 (until ray-sched up --address "$POD_IP:6379" --host "$POD_IP" --config group.yaml
                 --kvs-path /store/kvs --detach; do sleep 2; done &)
+            # Running calls finish before Ray gets SIGTERM.
+            lifecycle:
+              preStop:
+                exec: {command: [sh, -c, 'ray-sched down --host "$POD_IP"']}
             env:
               - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+              - {name: RAY_SCHED_STOP_TIMEOUT_S, value: "20"}
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_memory_monitor_refresh_ms, value: "0"}
               - {name: RAY_process_group_cleanup_enabled, value: "1"}
@@ -78,7 +84,7 @@ spec:
                 limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}
                 requests: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}
 ---
-# Functions, DAGs and values. They outlive the head's pod.
+# Jobs, schedules, functions, DAGs and values. They outlive the head's pod.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -144,7 +144,7 @@ def main() -> None:
 def up(file: str | None, detach: bool, **options: Any) -> None:
     """Start a group: a scheduler, a key-value store and executors.
 
-    It runs until you press Ctrl-C. Press it again to stop at once.
+    It runs until you press Ctrl-C, and then lets running calls finish. Press it again to stop at once.
 
     The YAML file and environment variables can change more settings than these options: for example,
     RAY_SCHED_EXECUTOR_BATCH_SIZE=5 sets batch_size in the section executor. Options override variables, and
@@ -158,22 +158,42 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
 @main.command()
 @_host
 @_address
+@click.option("--now", is_flag=True, help="Do not wait for running calls.")
 @click.option(
     "--timeout-s",
     metavar="SECONDS",
     type=click.FloatRange(min=1),
-    default=60.0,
-    show_default=True,
-    help="Time for a clean stop, before everything is killed.",
+    help="Time for the whole stop, before everything is killed.  [default: 60 more than stop_timeout_s]",
 )
-def down(host: str | None, address: str | None, timeout_s: float) -> None:
-    """Stop a group, and the Ray cluster that `up` started for it."""
+def down(host: str | None, address: str | None, now: bool, timeout_s: float | None) -> None:
+    """Stop a group, and the Ray cluster that `up` started for it.
+
+    No further call starts, and running calls may finish for the group's stop_timeout_s.
+    """
     from ray_sched.cli import stopping
 
     config = _load(host=host, address=address)
-    was_running = stopping.stop(config, timeout_s)
+    was_running = stopping.stop(config, timeout_s, now=now)
     state = "is stopped" if was_running else "was gone already; its address is free again"
     click.echo(f"The scheduler group on {config.host} {state}.")
+
+
+@main.command()
+@click.argument("file", metavar="FILE")
+@_host
+@_address
+@click.option("--kvs-path", metavar="STORE", help="Copy this store, even if its group was stopped or killed.")
+def backup(file: str, host: str | None, address: str | None, kvs_path: str | None) -> None:
+    """Write the store of a group, with its jobs and schedules, to one file.
+
+    Calls go on meanwhile. An existing FILE is replaced when the new one is complete. `ray-sched up
+    --kvs-path FILE` starts from it.
+    """
+    from ray_sched.cli.backup import store_of, write_backup
+
+    store = kvs_path or store_of(_load(host=host, address=address))
+    size = write_backup(store, file)
+    click.echo(f"{file} is a backup of {store} ({size / 1e6:.1f} MB).")
 
 
 @main.command()

@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from ray_sched.cli.stopping import waiting_for
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
@@ -23,6 +24,7 @@ from ray_sched.cluster.launch.processes import machine, start_time
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.launch.supervisor import (
     DETACH,
+    FORWARDED,
     INTERRUPTED,
     OnEvent,
     exit_code,
@@ -49,7 +51,7 @@ def start(config: Config, detach: bool) -> int:
         with _signals_interrupt():
             return _start_in_cluster(config, on_event)
     log = running_groups.log_file(config.host)
-    supervisor, events = spawn(config)
+    supervisor, events = spawn(config, config.stop_timeout_s)
     with _signals_interrupt(), events:
         code = _watch(supervisor, detach, events, on_event)
     if code is None:
@@ -78,7 +80,7 @@ def _watch(
                 return code if is_explained or code == 0 else None
             except KeyboardInterrupt:
                 is_explained = True
-                supervisor.terminate()
+                supervisor.send_signal(FORWARDED)
 
 
 @contextlib.contextmanager
@@ -102,7 +104,13 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
 
     pid = os.getpid()
     entry = RunningGroup(
-        config.host, config.group_name, config.ray_address, pid, start_time(pid), machine=machine()
+        config.host,
+        config.group_name,
+        config.ray_address,
+        pid,
+        start_time(pid),
+        machine=machine(),
+        drain_s=config.stop_timeout_s,
     )
     try:
         connect(config.ray_address)
@@ -159,6 +167,8 @@ class Progress:
                 )
         elif "stopping" in event:
             click.echo("Stopping everything ...")
+        elif "running" in event:
+            click.echo(waiting_for(event["running"], event["wait_s"]))
         elif "error" in event:
             click.echo(f"ray-sched: {event['error']}", err=True)
 

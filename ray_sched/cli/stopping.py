@@ -2,63 +2,87 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
 from typing import Final
 
+import click
+
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.cluster.launch.supervisor import STOP_NOW
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, RaySchedError
 
 _POLL_S: Final = 0.1
 _CLEAN_UP_S: Final = 1.0
+_ACTORS_S: Final = 60.0
+"""Time for the actors to stop, after the wait for running calls."""
+_MIN_ACTORS_S: Final = 10.0
+"""The same if the whole stop has a time limit; but at most half of that."""
 
 
-def stop(config: Config, timeout_s: float) -> bool:
-    """Stop the group on a host, by force after `timeout_s`. Return False if it had ended with its Ray
-    cluster.
+def stop(config: Config, timeout_s: float | None = None, *, now: bool = False) -> bool:
+    """Stop the group on a host, by force after `timeout_s`. Unless `now`, let running calls finish first.
+    Return False if it had ended with its Ray cluster.
 
     For a group that another machine started, `config` has the Ray cluster. Raises NotRunningError.
     """
     entry = running_groups.find(config.host)
+    drain_s = 0.0 if now else config.stop_timeout_s if entry is None else entry.drain_s
+    if timeout_s is None:
+        timeout_s = drain_s + _ACTORS_S
+    drain_s = min(drain_s, timeout_s - min(_MIN_ACTORS_S, timeout_s / 2))
     if entry is None:
         if not config.ray_address:
             raise NotRunningError(
                 f"no scheduler group of this user runs on {config.host}, so there is nothing to stop"
             )
-        return _stop_actors(config.group_name, config.ray_address, timeout_s)
+        return _stop_actors(config.group_name, config.ray_address, drain_s, timeout_s)
     if entry.pid:
-        _stop_supervisor(entry, timeout_s)
+        _stop_supervisor(entry, drain_s, timeout_s)
         return True
     address = config.ray_address or entry.ray_address
     may_be_gone = address == entry.ray_address
     was_running = not (may_be_gone and entry.cluster_is_gone()) and _stop_actors(
-        entry.group, address, timeout_s, may_be_gone
+        entry.group, address, drain_s, timeout_s, may_be_gone
     )
     running_groups.forget(entry)
     return was_running
 
 
-def _stop_supervisor(entry: RunningGroup, timeout_s: float) -> None:
-    deadline = time.monotonic() + timeout_s
-    try:
-        os.kill(entry.pid, signal.SIGTERM)
-    except PermissionError:
-        raise RaySchedError(f"the group's supervisor, process {entry.pid}, belongs to another user") from None
-    except ProcessLookupError:
-        return
-    while entry.alive:
-        if time.monotonic() > deadline:
-            os.kill(entry.pid, signal.SIGKILL)
+def waiting_for(running: int, wait_s: float) -> str:
+    calls = "1 running call" if running == 1 else f"{running} running calls"
+    return f"Waiting up to {wait_s:g} s for {calls}; press Ctrl-C to stop at once."
+
+
+def _stop_supervisor(entry: RunningGroup, drain_s: float, timeout_s: float) -> None:
+    # Each signal, and the time after the first one until which the supervisor may end.
+    steps = [(signal.SIGTERM, timeout_s)]
+    if drain_s < entry.drain_s:
+        steps = [(signal.SIGTERM, drain_s)] * (drain_s > 0) + [(STOP_NOW, timeout_s)]
+    began = time.monotonic()
+    for number, end_s in [*steps, (signal.SIGKILL, 0.0)]:
+        try:
+            if entry.alive:
+                os.kill(entry.pid, number)
+        except PermissionError:
+            raise RaySchedError(
+                f"the group's supervisor, process {entry.pid}, belongs to another user"
+            ) from None
+        except ProcessLookupError:
             break
-        time.sleep(_POLL_S)
+        while entry.alive and time.monotonic() < began + end_s:
+            time.sleep(_POLL_S)
     entry.clean_up(_CLEAN_UP_S)
     running_groups.forget(entry)
 
 
-def _stop_actors(name: str, ray_address: str, timeout_s: float, may_be_gone: bool = False) -> bool:
+def _stop_actors(
+    name: str, ray_address: str, drain_s: float, timeout_s: float, may_be_gone: bool = False
+) -> bool:
     """Return false if the group is gone; raise NotRunningError instead unless it `may_be_gone`."""
     from ray_sched.cluster.launch.ray_cluster import connect, disconnect
 
@@ -69,7 +93,14 @@ def _stop_actors(name: str, ray_address: str, timeout_s: float, may_be_gone: boo
     try:
         if may_be_gone and name not in names.roles_by_group():
             return False
-        Group.attach(name).stop(timeout_s)
+        group, began = Group.attach(name), time.monotonic()
+        is_announced = False
+        with contextlib.suppress(KeyboardInterrupt):  # a group that starts no calls must not stay
+            for running in group.drain(drain_s):
+                if running and not is_announced:
+                    is_announced = True
+                    click.echo(waiting_for(running, drain_s))
+        group.stop(max(timeout_s - (time.monotonic() - began), timeout_s - drain_s))
         return True
     finally:
         disconnect()

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import gc
 import logging
 import os
 import resource
+import signal
 import sys
 import threading
 import time
@@ -19,6 +21,7 @@ from typing import Final
 import ray
 
 from ray_sched.cluster import local_mode, names
+from ray_sched.cluster.launch.processes import MARK
 from ray_sched.config import Config
 from ray_sched.observe.logs import configure
 
@@ -55,6 +58,7 @@ def prepare_hot_process(config: Config, role: str) -> None:
         raise_file_limit()
         set_kill_order(role)
         take_own_share()
+        outlast_sigterm()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 
@@ -76,6 +80,17 @@ def take_own_share() -> None:
     with contextlib.suppress(OSError):
         os.setpgid(0, os.getpgid(os.getppid()))  # the leader of a process group cannot start a session
         os.setsid()
+
+
+def outlast_sigterm() -> None:
+    """In a supervisor's Ray cluster, replace the inherited block of SIGTERM by a handler that does nothing.
+
+    Programs that functions start would inherit a blocked or ignored signal, but they inherit no handler.
+    """
+    if os.environ.get(MARK):
+        libc = ctypes.CDLL(None)
+        libc.signal(signal.SIGTERM, libc.getpid)  # Python sets handlers only in the main thread
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
 
 def raise_file_limit() -> None:

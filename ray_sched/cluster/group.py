@@ -61,11 +61,14 @@ _STOP_ORDER: Final = (
 )
 """The Policy stops before the executors, because it starts some. The store stops last, because others write
 to it until then."""
+_INGRESS_SHARE: Final = 1 / 3
+"""The share of the time for the stop in which the Ingress has to write what becomes of open jobs."""
 
 _FOR_CALLS: Final = (names.KVS, names.POLICY, names.SCHEDULER, names.INGRESS)
 _WITHOUT_TRACE: Final = (names.KVS, names.STATS, names.GOSSIP, names.WEB)
 _LAST_ANSWER_S: Final = 10.0
 """Time that the Policy has to name the missing executors after the time for the start is over."""
+_DRAIN_ANSWER_S: Final = 0.5
 _POLL_S: Final = 0.05
 
 
@@ -84,10 +87,12 @@ class Group:
         on_ready: OnReady | None = None,
         parts: Mapping[str, str] = PARTS,
         on_usable: Callable[[], None] | None = None,
+        on_interrupt: Callable[[Group], None] | None = None,
     ) -> Group:
         """Start a group, and wait until all of its actors are ready. Stops them if that fails.
 
-        `on_usable` is called as soon as calls can run.
+        `on_usable` is called as soon as calls can run, and `on_interrupt` before a KeyboardInterrupt
+        stops a group that runs calls already.
         Raises AlreadyRunningError, TimedOutError, or the error of an actor that could not start.
         """
         began = time.monotonic()
@@ -98,6 +103,7 @@ class Group:
                 f"({', '.join(roles)}); stop it with: ray-sched down, or choose another --host"
             )
         group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
+        runs_calls = False
         try:
             actors = dict(_actors(config, parts))
             first_of_kind = {
@@ -110,6 +116,7 @@ class Group:
                     group.handles[role] = actors[role]()
                 awaited = [role for role in stage if stage is first or not names.is_executor(role)]
                 for role, facts in group._await_ready(awaited, deadline, config.start_timeout_s):
+                    runs_calls |= names.is_executor(role)
                     if on_ready:
                         on_ready(role, facts, time.monotonic() - began)
                 if stage is first and config.address in config.scheduler_ips:
@@ -117,7 +124,9 @@ class Group:
                         group._await_report(config, kind, deadline)
                 if stage is first and on_usable:
                     on_usable()
-        except BaseException:
+        except BaseException as error:
+            if on_interrupt and runs_calls and isinstance(error, KeyboardInterrupt):
+                on_interrupt(group)
             group.stop(config.stop_timeout_s / 2)
             raise
         return group
@@ -160,6 +169,27 @@ class Group:
         answers = self.ask("prints", {role: (call_id,) for role in self.handles if names.is_executor(role)})
         return [line for lines in answers.values() if isinstance(lines, list) for line in lines]
 
+    def drain(self, timeout_s: float) -> Iterator[int | None]:
+        """Let no further call start. Yield how many still run, None if that is not known, until none does or
+        the time is over. The caller may leave earlier."""
+        deadline = time.monotonic() + timeout_s
+        drain = getattr(self.handles.get(names.INGRESS), "drain", None)  # version 0.2 has none
+        answer = None
+        while drain is not None and time.monotonic() < deadline:
+            answer, running = answer or drain.remote(), None
+            try:
+                running = ray.get(answer, timeout=_DRAIN_ANSWER_S)
+            except GetTimeoutError:
+                yield None
+                continue
+            except (RayTaskError, RayActorError) as error:  # the next Ingress has to be asked, too
+                log.info("the Ingress did not say how many calls run: %s", error)
+            if running == 0:
+                return
+            yield running
+            answer = None
+            time.sleep(_POLL_S)
+
     def stop(self, timeout_s: float) -> None:
         """Stop all actors, cleanly or by force. Raises TimedOutError if names or ports are not free in
         time."""
@@ -171,11 +201,14 @@ class Group:
             else:
                 roles = [stage] if stage in self.handles else []
             # An actor that hangs must leave time for the others.
-            share_s = max(0.0, deadline - time.monotonic()) / (len(_STOP_ORDER) - number + 1)
+            share = _INGRESS_SHARE if stage == names.INGRESS else 1 / (len(_STOP_ORDER) - number + 1)
+            share_s = max(0.0, deadline - time.monotonic()) * share
             stopping = {role: self.handles[role].stop.remote() for role in roles}
             for role, result in _results(stopping, share_s).items():
                 if result is not None:
                     log.info("%s did not stop cleanly within %.1f s: %s", role, share_s, result["error"])
+                    if stage == names.INGRESS:  # it must not outlive the executors and the store
+                        ray.kill(self.handles[stage], no_restart=True)
             if stage == names.POLICY and roles:
                 ray.kill(self.handles[stage], no_restart=True)
         for handle in self.handles.values():

@@ -349,7 +349,11 @@ class Config:
         "", "Address of an existing Ray cluster; empty: the group starts its own.", kind="ray address"
     )
     start_timeout_s: float = setting(120.0, "Time that the whole group has to start.", minimum=1)
-    stop_timeout_s: float = setting(20.0, "Time that the whole group has to stop.", minimum=4)
+    stop_timeout_s: float = setting(
+        20.0,
+        "Time that running calls have to finish when the group stops. Its actors then have as long again.",
+        minimum=4,
+    )
     log_level: str = setting(
         "INFO", "Lowest level that is logged.", choices=("DEBUG", "INFO", "WARNING", "ERROR")
     )

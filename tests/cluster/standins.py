@@ -11,7 +11,7 @@ from typing import Any
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.placement.executor import Address
-from ray_sched.errors import PortTakenError
+from ray_sched.errors import PortTakenError, TimedOutError
 
 
 class StandIn:
@@ -51,6 +51,14 @@ class Scheduler(StandIn):
 
 class Ingress(StandIn):
     role = names.INGRESS
+    running = 3
+
+    def drain(self) -> int:
+        """One call ends each time, and the first answer is an error."""
+        self.running = max(0, self.running - 1)
+        if self.running == 2:
+            raise TimedOutError("the ingress loop did not answer")
+        return self.running
 
     def ready(self) -> dict[str, Any]:
         self.socket = socket.create_server((self.config.host, 5000))

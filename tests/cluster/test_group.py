@@ -72,6 +72,8 @@ def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Con
     assert calls(config)[:6] == [f"ready {role}" for role in order]
 
     Path(config.kvs.path).unlink()
+    assert list(group.drain(timeout_s=0)) == []
+    assert [running for running in group.drain(timeout_s=600) if running is not None] == [1]
     group.stop(timeout_s=20)
     stopped = calls(config)
     assert stopped[:2] == ["stop ingress", "stop policy"]

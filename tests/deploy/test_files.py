@@ -117,11 +117,26 @@ def test_ray_uses_other_ports_than_the_group(name: str) -> None:
 # --- the image ---
 
 
+def longest_stop_s(variables: dict[str, str]) -> float:
+    """Return the time for running calls, and that for the actors."""
+    name = "RAY_SCHED_STOP_TIMEOUT_S"
+    return 2 * config_loading.load(None, {name: variables[name]}, {}).stop_timeout_s
+
+
 def test_a_group_in_the_image_stops_before_docker_kills_it() -> None:
-    """Docker waits for 10 s, Kubernetes for 30 s. `played` stops one while its functions run."""
+    """Docker waits for 10 s by default. `played` stops one while its functions run."""
     variables = dict(re.findall(r"^ENV (\w+)=(\S+)", (ROOT / "deploy/Dockerfile").read_text(), re.MULTILINE))
-    config = config_loading.load(None, variables, {})
-    assert config.stop_timeout_s + config.threads_stop_timeout_s <= 8
+    assert longest_stop_s(variables) + 2 <= 10
+    service = read("deploy/compose.yaml")["services"]["scheduler"]
+    assert longest_stop_s(service["environment"]) + 10 <= int(service["stop_grace_period"].removesuffix("s"))
+
+
+def test_systemd_signals_only_the_main_process_and_waits_for_it() -> None:
+    unit = dict(re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/ray-sched.service").read_text(), re.MULTILINE))
+    variables = dict(pair.split("=") for pair in unit["Environment"].split())
+    assert longest_stop_s(variables) + 10 <= int(unit["TimeoutStopSec"])
+    assert (unit["KillMode"], unit["OOMPolicy"]) == ("mixed", "continue")
+    assert f"--kvs-path /var/lib/{unit['StateDirectory']}/" in unit["ExecStart"]
 
 
 # --- KubeRay ---
@@ -150,6 +165,7 @@ CONTAINER = fields(
     name="string",
     image="string",
     command=array({"type": "string"}),
+    lifecycle=fields(preStop=fields(exec=fields("command", command=array({"type": "string"})))),
     env=array(fields("name", name="string", value="string", valueFrom="object")),
     ports=array(fields("containerPort", name="string", containerPort="integer")),
     resources=fields(limits="object", requests="object"),
@@ -160,6 +176,7 @@ POD = fields(
     spec=fields(
         "containers",
         containers=array(CONTAINER),
+        terminationGracePeriodSeconds="integer",
         securityContext=fields(fsGroup="integer"),
         volumes=array(fields("name", name="string", persistentVolumeClaim=fields(claimName="string"))),
     ),
@@ -209,6 +226,14 @@ def test_kuberay_adds_its_command_to_that_of_the_head(manifest: dict[str, Any]) 
     (command,) = head["command"]
     assert "ray start" not in command
     assert command.startswith("(") and command.endswith("&)")
+
+
+def test_the_head_stops_its_group_before_kubernetes_kills_it(manifest: dict[str, Any]) -> None:
+    pod = manifest["RayCluster"]["spec"]["headGroupSpec"]["template"]["spec"]
+    (head,) = pod["containers"]
+    assert head["lifecycle"]["preStop"]["exec"]["command"][-1].startswith("ray-sched down ")
+    variables = {entry["name"]: entry.get("value", "") for entry in head["env"]}
+    assert longest_stop_s(variables) + 10 <= pod["terminationGracePeriodSeconds"]
 
 
 def test_all_pods_have_one_image_and_run_at_full_speed(manifest: dict[str, Any]) -> None:

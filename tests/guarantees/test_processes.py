@@ -294,7 +294,7 @@ def test_the_head_loses_its_journal(group: Group, client: Client, tmp_path: Path
 
 def test_down_ends_open_calls_with_an_error(group: Group, client: Client, tmp_path: Path) -> None:
     _, running, waiting = ended_running_waiting(client, tmp_path, retries=1)
-    stopped = run("down", "--host", HOST)
+    stopped = run("down", "--now", "--host", HOST)
     assert stopped.returncode == 0, stopped.stderr
     group.up.wait()
     assert (running.outcomes(), running.runs()) == (each("ExecutorDiedError"), each(1))

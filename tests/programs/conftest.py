@@ -25,7 +25,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         up = Up("--host", HOST, "--detach")
         assert up.wait() == 0, up.lines
         yield HOST
-        stopped = run("down", "--host", HOST)
+        stopped = run("down", "--now", "--host", HOST)
         assert stopped.returncode == 0, stopped.stderr
 
 

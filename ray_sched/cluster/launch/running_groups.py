@@ -43,6 +43,8 @@ class RunningGroup:
     """Temporary files of the Ray cluster that was started for it."""
     machine: str = ""
     """Where the supervisor runs, as `processes.machine` returns it; empty: here."""
+    drain_s: float = 0.0
+    """Time that running calls have to finish at a stop; 0 for a group of `start()`, or of version 0.2."""
 
     @property
     def alive(self) -> bool:

@@ -5,8 +5,9 @@ all.
 Ray's processes. It reads the configuration from its standard input, and writes events to the pipe whose file
 descriptor is its argument.
 
-SIGTERM stops the group, a second one kills everything at once. When the process that started it dies,
-standard input ends, and that stops the group, too, unless DETACH came before.
+SIGTERM stops the group when its running calls have finished, and a second one kills everything at once. When
+the process that started it dies, standard input ends, and that stops the group, too, unless DETACH came
+before. The processes of its own Ray cluster outlast SIGTERM, which systemd sends to all of them at once.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes, running_groups
@@ -39,12 +40,16 @@ from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.wire.sockets import refuses
 
+if TYPE_CHECKING:
+    from ray_sched.cluster.group import Group
+
 log = logging.getLogger(__name__)
 
 OnEvent = Callable[[Mapping[str, Any]], None]
 """Called with `{"part": role, "facts": {...}}` for each part that is ready, then with `{"ready": host}`; with
 `{"usable": host}` as soon as calls can run; with
-`{"stopping": True}` when the stop begins; with `{"error": text}`."""
+`{"stopping": True}` when the stop begins; with `{"running": count, "wait_s": limit}` if it waits for calls;
+with `{"error": text}`."""
 
 INTERRUPTED: Final = 130
 FIRST_CALL_S: Final = 0.2
@@ -53,6 +58,12 @@ MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
 DETACH: Final = b"."
 """On standard input: the group goes on when standard input ends."""
+FORWARDED: Final = signal.SIGUSR1
+"""From the process that started the supervisor, for a signal that it has got."""
+STOP_NOW: Final = signal.SIGUSR2
+"""Stops the group cleanly, but does not wait for running calls."""
+SAME_SIGNAL_S: Final = 1.0
+"""Within this time, a signal and a forwarded one count as one: it was sent to all processes."""
 
 
 def exit_code(error: RaySchedError) -> int:
@@ -81,8 +92,11 @@ def forget_ended(host: str) -> None:
         disconnect()
 
 
-def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Start a supervisor. Return its process, and its events as lines of JSON."""
+def spawn(config: Config, drain_s: float) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+    """Start a supervisor. Return its process, and its events as lines of JSON.
+
+    At its stop, running calls have `drain_s` to finish.
+    """
     file = running_groups.log_file(config.host)
     file.unlink(missing_ok=True)
     reader, writer = os.pipe()
@@ -99,12 +113,14 @@ def spawn(config: Config) -> tuple[subprocess.Popen[bytes], BinaryIO]:
         )
     os.close(writer)
     assert process.stdin is not None
-    pickle.dump(config, process.stdin)
+    pickle.dump((config, drain_s), process.stdin)
     process.stdin.flush()
     return process, os.fdopen(reader, "rb")
 
 
-def start_group(config: Config, on_event: OnEvent) -> Any:
+def start_group(
+    config: Config, on_event: OnEvent, on_interrupt: Callable[[Group], None] | None = None
+) -> Group:
     from ray_sched.cluster.group import Group
     from ray_sched.cluster.launch.ray_cluster import start_helpers
 
@@ -112,18 +128,29 @@ def start_group(config: Config, on_event: OnEvent) -> Any:
         on_event({"usable": config.host})
         gc.enable()
         time.sleep(FIRST_CALL_S)
-        start_helpers()
+        with processes.sigterm_blocked():
+            start_helpers()
 
     return Group.start(
-        config, lambda role, facts, _: on_event({"part": role, "facts": facts}), on_usable=on_usable
+        config,
+        lambda role, facts, _: on_event({"part": role, "facts": facts}),
+        on_usable=on_usable,
+        on_interrupt=on_interrupt,
     )
 
 
-def _supervise(config: Config, on_event: OnEvent) -> int:
+def _supervise(config: Config, drain_s: float, on_event: OnEvent) -> int:
     pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
     entry = RunningGroup(
-        config.host, config.group_name, "", pid, processes.start_time(pid), folder, processes.machine()
+        config.host,
+        config.group_name,
+        "",
+        pid,
+        processes.start_time(pid),
+        folder,
+        processes.machine(),
+        drain_s,
     )
     os.environ[processes.MARK] = entry.mark
     processes.adopt_orphans()
@@ -145,7 +172,7 @@ def _supervise(config: Config, on_event: OnEvent) -> int:
         on_event({"error": f"{type(error).__name__}: {reason}; see {running_groups.log_file(config.host)}"})
         return 1
     finally:
-        entry.clean_up(config.threads_stop_timeout_s)
+        entry.clean_up(grace_s=0.0)
         running_groups.forget(entry)
 
 
@@ -170,32 +197,53 @@ def _ray_servers(head: str) -> list[str]:
 
 
 def _run(config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGroup) -> int:
-    ready = False
+    def check_ray() -> None:
+        if any(map(refuses, needed)):
+            undo.pop_all()  # Ray's functions would wait for the node
+            if not entry.folder:
+                running_groups.detach(dataclasses.replace(entry, ray_address=address))
+            raise NotRunningError("the Ray node of this group has ended, and the group with it")
+
+    def drain(group: Group) -> None:
+        signals.interrupt = False
+        is_announced = False
+        for running in group.drain(entry.drain_s):
+            check_ray()
+            if signals.is_urgent:
+                return
+            if running and not is_announced:
+                is_announced = True
+                on_event({"running": running, "wait_s": entry.drain_s})
+
+    group = None
     with contextlib.ExitStack() as undo:
         # An interrupted start or stop of Ray leaves processes behind.
         with signals.deferred():
             address = _start_ray(config, entry, undo, signals)
         try:
-            on_event({"part": "ray", "facts": {"address": address}})
-            undo.callback(start_group(config, on_event).stop, config.stop_timeout_s)
-            ready = True  # before the event: its receiver may send a signal at once
-            on_event({"ready": config.host})
             needed = _ray_servers(address if entry.folder else "")
+            on_event({"part": "ray", "facts": {"address": address}})
+            group = start_group(config, on_event, drain)
+            undo.callback(group.stop, config.stop_timeout_s)
+            on_event({"ready": config.host})
             while not signals.received:
                 # An exception that a signal handler raises within a destructor is lost. So look again.
                 time.sleep(1.0)
                 _limit_log(running_groups.log_file(config.host))
-                if any(map(refuses, needed)):
-                    undo.pop_all()  # Ray's functions would wait for the node
-                    if not entry.folder:
-                        running_groups.detach(dataclasses.replace(entry, ray_address=address))
-                    raise NotRunningError("the Ray node of this group has ended, and the group with it")
+                check_ray()
         except KeyboardInterrupt:
             pass
         finally:
             signals.interrupt = False
         on_event({"stopping": True})
-    return 0 if ready else INTERRUPTED
+        if group is None:
+            return INTERRUPTED
+        try:
+            check_ray()
+            drain(group)
+        except NotRunningError:  # the signal has reached an existing Ray cluster, too
+            log.warning("the Ray node of this group has ended before the group")
+    return 0
 
 
 def _limit_log(log: Path) -> None:
@@ -215,32 +263,37 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
     address = config.ray_address
     if address:
         connect(address)
+        undo.callback(disconnect)
     else:
-        try:
-            address = start_local_cluster(entry.folder, show_logs=True)
-        except NotRunningError as error:
-            if signals.received:
-                raise KeyboardInterrupt from error
-            log.warning("%s; trying once more", error)
-            processes.end(entry.mark, grace_s=0.0)
-            address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
-    undo.callback(disconnect)
+        # `clean_up` ends these processes: `disconnect` would wait for them to obey SIGTERM.
+        with processes.sigterm_blocked():
+            try:
+                address = start_local_cluster(entry.folder, show_logs=True)
+            except NotRunningError as error:
+                if signals.received:
+                    raise KeyboardInterrupt from error
+                log.warning("%s; trying once more", error)
+                processes.end(entry.mark, grace_s=0.0)
+                address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
     running_groups.set_ray_address(entry, address)
     return address
 
 
 class _Signals:
-    """Handles SIGTERM and SIGINT: the first one raises KeyboardInterrupt, the second kills everything at
-    once."""
+    """Handles signals: the first one raises KeyboardInterrupt, the second kills everything at once."""
 
     def __init__(self, entry: RunningGroup) -> None:
         self.received = False
         self.interrupt = True
         """Whether the first signal raises KeyboardInterrupt; else it only sets `received`."""
+        self.is_urgent = False
+        """Whether STOP_NOW has come."""
         self._entry = entry
+        self._first: tuple[int, float] | None = None
+        """The first signal and its time, until it has come again by the other way."""
 
     def install(self) -> None:
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, FORWARDED, STOP_NOW):
             signal.signal(number, self._on_signal)
 
     @contextlib.contextmanager
@@ -251,7 +304,7 @@ class _Signals:
         try:
             yield
         except SystemExit:  # Ray's own handler of SIGTERM raises it
-            self.received = True
+            self.received, self._first = True, self._first or (signal.SIGTERM, time.monotonic())
         finally:
             self.install()
             self.interrupt = True
@@ -259,11 +312,19 @@ class _Signals:
             raise KeyboardInterrupt
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self.received:
+        self.is_urgent |= number == STOP_NOW
+        if not self.received:
+            self.received, self._first = True, (number, time.monotonic())
+            if self.interrupt:
+                raise KeyboardInterrupt
+        elif number != STOP_NOW and not self._repeats_first(number):
             self._kill_everything()
-        self.received = True
-        if self.interrupt:
-            raise KeyboardInterrupt
+
+    def _repeats_first(self, number: int) -> bool:
+        if self._first is None:
+            return False
+        (first, at), self._first = self._first, None
+        return (number == FORWARDED) != (first == FORWARDED) and time.monotonic() - at < SAME_SIGNAL_S
 
     def _kill_everything(self) -> NoReturn:
         self._entry.clean_up(grace_s=0.0)
@@ -275,13 +336,13 @@ def _stop_with(stdin: int) -> None:
     # Not through sys.stdin: the interpreter cannot exit while a thread holds its lock.
     if os.read(stdin, 1) != DETACH:
         log.info("the process that started this one is gone")
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), FORWARDED)
 
 
 def _main() -> int:
     gc.disable()  # until the group is usable: imports leave hardly any garbage
     descriptor = int(sys.argv[1])
-    config: Config = pickle.load(sys.stdin.buffer)
+    config, drain_s = pickle.load(sys.stdin.buffer)
     logging.basicConfig(
         level=config.log_level, format="%(asctime)s level=%(levelname)s supervisor %(message)s"
     )
@@ -296,7 +357,7 @@ def _main() -> int:
             pipe.write(line + "\n")
             pipe.flush()
 
-    return _supervise(config, on_event)
+    return _supervise(config, drain_s, on_event)
 
 
 if __name__ == "__main__":

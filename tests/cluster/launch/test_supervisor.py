@@ -1,14 +1,17 @@
-"""The supervisor of a group: when Ray does not start in time, and when functions print much."""
+"""The supervisor of a group: when Ray does not start in time, when functions print much, and its signals."""
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from pathlib import Path
+from signal import SIGTERM
 
 import pytest
 
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups, supervisor
 from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.cluster.launch.supervisor import FORWARDED, STOP_NOW
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
 
@@ -31,6 +34,31 @@ def test_ray_is_started_once_more_after_the_processes_of_the_first_try_have_ende
     address = supervisor._start_ray(Config(), entry, ExitStack(), supervisor._Signals(entry))
     assert address == "LOCALHOST:1"
     assert done == ["start", f"end {entry.mark}", "start", "LOCALHOST:1"]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "apart_s", "kills"),
+    [
+        ([SIGTERM, FORWARDED], 0.1, False),
+        ([FORWARDED, SIGTERM], 0.1, False),
+        ([SIGTERM, STOP_NOW, STOP_NOW], 5, False),
+        ([SIGTERM, FORWARDED], 5, True),
+        ([SIGTERM, SIGTERM], 0.1, True),
+        ([FORWARDED, FORWARDED], 0.1, True),
+        ([SIGTERM, FORWARDED, FORWARDED], 0.1, True),
+    ],
+)
+def test_a_signal_to_all_processes_counts_once(
+    monkeypatch: pytest.MonkeyPatch, numbers: list[int], apart_s: float, kills: bool
+) -> None:
+    signals, now, killed = supervisor._Signals(RunningGroup("127.0.5.82", "one", "", 1, 1)), 0.0, []
+    signals.interrupt = False
+    monkeypatch.setattr(signals, "_kill_everything", lambda: killed.append(True))
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    for number in numbers:
+        signals._on_signal(number, None)
+        now += apart_s
+    assert (signals.received, signals.is_urgent, bool(killed)) == (True, STOP_NOW in numbers, kills)
 
 
 def test_a_large_log_is_emptied_and_its_last_part_kept(

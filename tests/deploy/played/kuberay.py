@@ -31,6 +31,8 @@ class Kubernetes:
         self._network, self._image = network, Image()
         self._cluster, self.service = by_kind["RayCluster"], by_kind["Service"]
         self._name = self._cluster["metadata"]["name"]
+        (head,) = self._cluster["spec"]["headGroupSpec"]["template"]["spec"]["containers"]
+        self.pre_stop: list[str] = head["lifecycle"]["preStop"]["exec"]["command"]
         self._numbers = itertools.count(1)
         self._claims = {}
         for each in objects:

@@ -58,8 +58,8 @@ def test_a_program_with_another_version_of_python(services: Compose) -> None:
 
 def test_it_stops_at_sigterm_and_its_volume_has_the_store(services: Compose, folder: Path) -> None:
     scheduler = services.containers["scheduler"]
-    # The program ends, and its calls go on: they keep all executors busy.
-    endless = "import time; [client.submit(time.sleep, 10**6) for _ in range(100)]; client.put('kept', 12)"
+    # The program ends, and its calls go on for some seconds: they keep all executors busy.
+    endless = "import time; [client.submit(time.sleep, 3) for _ in range(100)]; client.put('kept', 12)"
     scheduler.execute(["python", "-c", USE + endless])
     scheduler.terminate()
     assert scheduler.wait() in (0, INTERRUPTED)  # its last executors may still be starting

@@ -39,7 +39,7 @@ def test_a_group_on_kubernetes(network: Network, tmp_path: Path) -> None:
     kubernetes = Kubernetes(network, tmp_path)
     with network.pod("client") as pod:
         client = pod.start(Image(), ["sleep", "infinity"])
-        with kubernetes.head() as (head, _), kubernetes.worker("executor") as (first, worker):
+        with kubernetes.head() as (head, on_head), kubernetes.worker("executor") as (first, worker):
             assert python(client, "print(client.submit(where).result(timeout=300))") == first.ip
             with (
                 head.forwarded(RELAY) as port,
@@ -52,6 +52,7 @@ def test_a_group_on_kubernetes(network: Network, tmp_path: Path) -> None:
                 found = python(client, "print(client.submit(where).result(timeout=300))")
                 assert found == second.ip
             python(client, "client.put('kept', 12); client.function(pow, name='power')")
+            assert on_head.execute(kubernetes.pre_stop).endswith(" is stopped.\n")
         with kubernetes.head() as _, kubernetes.worker("executor") as (third, _):
             found = python(client, "print(client.get('kept'), client.submit(where).result(timeout=300))")
             assert found == f"12 {third.ip}"
