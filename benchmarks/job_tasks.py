@@ -1,0 +1,12 @@
+"""The task that `benchmarks/jobs.py` gives to Celery."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from typing import Any
+
+_url = os.environ["REDIS_URL"]
+app: Any = importlib.import_module("celery").Celery("jobs", broker=_url, backend=_url)
+app.conf.update(task_acks_late=True, broker_pool_limit=32)
+echo: Any = app.task(name="echo")(lambda x: x)
