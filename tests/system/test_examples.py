@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 import ray_sched
 from ray_sched.cli.main import main
+from ray_sched.client import declared
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch import ray_cluster
@@ -45,6 +46,8 @@ def names(
     yield names
     if isinstance(client := names.get("client"), ray_sched.Client):
         client.close()
+    while declared._clients:
+        declared._clients.popitem()[1].close()
 
 
 def run_program(name: str, *arguments: str) -> dict[str, Any]:
@@ -95,6 +98,7 @@ def test_a_test_of_a_program_passes(client: Client) -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if EXAMPLE.search(page.read_text())], ids=lambda page: page.stem
 )

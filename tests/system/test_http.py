@@ -141,6 +141,20 @@ def test_a_call_is_followed_until_its_result(http: httpx.Client) -> None:
     assert http.get("/calls/nothing").status_code == 404
 
 
+def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client, tmp_path: Path) -> None:
+    assert http.get("/healthz", headers={"Authorization": ""}).json() == {"takes_calls": True}
+    assert http.post("/functions/power?delay_s=0.1", json=[3]).json() == 9
+    later = http.post("/functions/power?wait=false&delay_s=86400", json=[3]).headers["location"]
+    assert http.get(later).json()["state"] == "waiting"
+    assert http.post(f"{later}/retry").status_code == 422
+    assert http.delete(later).json()["state"] == "cancelled"
+    job = http.post("/functions/counted?wait=false", json=[str(tmp_path / "runs"), 1]).headers["location"]
+    eventually(lambda: http.get(job).json()["state"] == "failed")
+    assert http.post(f"{job}/retry").status_code == 202
+    assert http.get(job).json()["state"] != "failed"
+    eventually(lambda: http.get(job).json().get("result") == 2)
+
+
 def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     path = f"/calls/{http.post('/functions/wait?wait=false', json=[60]).json()['id']}"
     while http.get(path).json()["state"] == "waiting":

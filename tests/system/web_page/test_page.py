@@ -51,6 +51,27 @@ def test_an_error_is_shown_as_text_with_its_remote_traceback(page: Page) -> None
     expect(page.get_by_role("alert")).to_contain_text("Traceback")
 
 
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
+def test_jobs_and_schedules_are_listed_and_a_failed_job_runs_again(
+    page: Page, client: Client, tmp_path: Path
+) -> None:
+    file = tmp_path / "invoice"
+    read = client.function(lambda path: Path(path).read_text(), name="read_invoice")
+    assert isinstance(read.enqueue(str(file)).exception(), FileNotFoundError)
+    client.schedule("invoices", read, "30 2 1 1 *", [str(file)], timezone="Europe/Berlin")
+    page.get_by_role("link", name="Jobs").click()
+    expect(page.get_by_label("Schedules")).to_contain_text("30 2 1 1 * Europe/Berlin")
+    client.unschedule("invoices")
+    row = page.get_by_role("row", name="failed read_invoice")
+    row.locator("summary").click()
+    expect(row.locator("pre")).to_contain_text("Traceback")
+    if folder := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(folder, "jobs.png"))
+    file.write_text("paid")
+    row.get_by_role("button", name="Run again").click()
+    expect(page.get_by_role("row", name="done read_invoice")).to_be_visible()
+
+
 def test_arguments_that_are_not_json_are_not_sent(page: Page) -> None:
     call(page, "square", "[12")
     expect(page.get_by_role("alert")).to_contain_text("not JSON")

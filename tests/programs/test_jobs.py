@@ -1,0 +1,219 @@
+"""Programs with `@ray_sched.function`, jobs and schedules."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import httpx
+import pytest
+from click.testing import CliRunner
+
+import ray_sched
+from ray_sched.cli.main import main
+from tests.commands import PATIENCE_S
+from tests.programs.conftest import Program
+from tests.waiting import WAIT_S, eventually
+
+pytestmark = pytest.mark.cluster
+
+SHOP = Path(__file__).parents[2] / "examples/shop"
+
+KINDS = """
+import threading
+import ray_sched
+
+lock = threading.Lock()
+
+@ray_sched.function(retries=1)
+def even(n):
+    with lock:
+        pass
+    return n == 0 or odd.enqueue(n - 1).result()
+
+@ray_sched.function
+def odd(n):
+    return n != 0 and even(n - 1).result()
+
+@ray_sched.function
+async def power(base, *, exponent=2):
+    return base**exponent
+
+@ray_sched.function
+def words(text):
+    yield from text.split()
+
+@ray_sched.function
+def lazily():
+    from kinds_late import late
+    return late.enqueue().result()
+"""
+KINDS_MAIN = """
+import multiprocessing
+import ray_sched
+import installed_tasks
+import kinds
+
+@ray_sched.function
+def factorial(n):
+    return 1 if n < 2 else n * factorial(n - 1).result()
+
+def in_child(n):
+    return kinds.power.enqueue(n).result()
+
+assert kinds.even.enqueue(3).result() is False
+assert kinds.power.enqueue(2, exponent=5).result() == 32
+assert [*kinds.words.stream("a b")] == kinds.words.enqueue("a b").result() == ["a", "b"]
+assert kinds.lazily().result() == "late"
+assert factorial.enqueue(3).result() == 6
+assert installed_tasks.locked.enqueue().result() is False
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    assert pool.map(in_child, [3]) == [9]
+with ray_sched.connect() as client:
+    assert [*client.map(kinds.power, [1, 2])] == [1, 4]
+    fourth = client.dag(lambda x: kinds.power(kinds.power(x)))
+    assert fourth.enqueue(2).result() == 16
+    assert kinds.power.enqueue(kinds.power.enqueue(2)).result() == 16
+    large = client.function(bytes).enqueue(3_000_000)
+    assert client.function(len).enqueue(large).result() == len(large.result()) == 3_000_000
+    names = {job.function for job in client.jobs(state="done")}
+    assert {"kinds.even", "kinds.odd", "kinds_late.late", "__main__.factorial"} <= names, names
+    assert "kinds_late.late" in client.list() and not client.list("__main__.factorial")
+"""
+INSTALLED = """
+import threading
+import ray_sched
+
+lock = threading.Lock()
+
+@ray_sched.function
+def locked():
+    return lock.locked()
+"""
+
+
+def test_all_kinds_of_functions_are_called_and_enqueued(program: Program) -> None:
+    late = "import ray_sched\n@ray_sched.function\ndef late():\n    return 'late'\n"
+    files = {"kinds.py": KINDS, "kinds_late.py": late, "site-packages/installed_tasks.py": INSTALLED}
+    program.write({**files, "main.py": KINDS_MAIN})
+    program.run(PYTHONPATH=str(program.folder / "site-packages"))
+
+
+VERSION = """
+import ray_sched
+
+@ray_sched.function
+def greet({parameters}):
+    return "{version}"
+
+@ray_sched.function
+def other():
+    pass
+"""
+OLD_WORKER = """
+import pathlib, time
+import versions
+
+print("imported", flush=True)
+while not pathlib.Path("../deployed").exists():
+    time.sleep(0.02)
+print(versions.greet.enqueue("you").result())
+"""
+
+
+def test_jobs_and_keys_follow_a_change_of_the_code(program: Program, group: str) -> None:
+    def deploy(version: str, parameters: str, statement: str) -> str:
+        program.write({f"{version}/versions.py": VERSION.format(version=version, parameters=parameters)})
+        return program.run("-c", f"from versions import *; {statement}", cwd=program.folder / version).strip()
+
+    def command(*arguments: str) -> tuple[int, str]:
+        done = CliRunner().invoke(main, [*arguments, "--host", group])
+        return done.exit_code, done.output
+
+    with_key = "print(greet.options(key='greeting').enqueue('you').result())"
+    assert deploy("first", "name", with_key) == "first"
+    with (
+        program.start("-c", OLD_WORKER, cwd=program.folder / "first") as old,
+        closing(ray_sched.connect(group)) as client,
+    ):
+        try:
+            assert old.stdout is not None
+            assert old.stdout.readline() == "imported\n"
+            assert deploy("second", "name, title", with_key) == "first"
+            unfit = client.function("versions.greet").options(detached=True)("you")
+            assert isinstance(unfit.exception(WAIT_S), TypeError)
+            eventually(lambda: unfit.id in command("jobs", "--state", "failed")[1])
+            listed = json.loads(
+                command("jobs", "--state", "failed", "--function", "versions.greet", "--json")[1]
+            )
+            assert (listed["id"], listed["attempts"], "title" in listed["error"]) == (unfit.id, 1, True)
+
+            deploy("third", "name, title=''", "other.name")
+        finally:
+            (program.folder / "deployed").touch()
+        output, errors = old.communicate(timeout=PATIENCE_S)
+        assert output == "third\n"
+        assert "versions.greet runs with other code" in errors
+        code, output = command("retry", "unknown", unfit.id)
+        assert (code, f"{unfit.id} runs again" in output, "'unknown' cannot" in output) == (1, True, True)
+        assert client.future(unfit.id).result(WAIT_S) == "third"
+
+
+SCHEDULING = """
+import ray_sched
+
+with ray_sched.connect() as client:
+    text = client.share("shared")
+    client.schedule("ticks", lambda text, *, end: text + end, "* * * * * *", (text,), {"end": "!"})
+"""
+
+
+def test_a_schedule_outlives_its_program_with_all_that_it_needs(program: Program, group: str) -> None:
+    program.run("-c", SCHEDULING)
+    with closing(ray_sched.connect(group)) as client:
+        [before] = [each for each in client.schedules() if each.name == "ticks"]
+        assert "* * * * * *  UTC" in CliRunner().invoke(main, ["schedules", "--host", group]).output
+
+        def later() -> list[str]:
+            return [job.id for job in client.jobs(since=before.next_at) if job.schedule == "ticks"]
+
+        eventually(later)
+        assert (client.unschedule("ticks"), client.unschedule("ticks")) == (True, False)
+        assert client.future(later()[-1]).result(WAIT_S) == "shared!"
+
+
+def test_the_shop_takes_orders_in_forked_web_workers(program: Program, group: str) -> None:
+    program.write({file.name: file.read_text() for file in SHOP.glob("*.py")})
+    program.run("tasks.py")
+    with socket.create_server((group, 0)) as probe:
+        address = "{}:{}".format(*probe.getsockname())
+    options = "--workers", "2", "--preload", "--bind", address
+    with (
+        program.start("-m", "gunicorn", *options, "app:app", HOME=str(program.folder)) as server,
+        httpx.Client(base_url=f"http://{address}/orders/", timeout=WAIT_S) as browser,
+        closing(ray_sched.connect(group)) as client,
+    ):
+        try:
+            assert server.stderr is not None
+            assert any("Listening at" in line for line in server.stderr)
+            orders = "1/apples", "1/apples", "2/bread", "3/tea"
+            first, again, second, wrong = (browser.post(order).json()["job"] for order in orders)
+        finally:
+            server.terminate()
+            try:
+                server.communicate(timeout=WAIT_S)
+            except subprocess.TimeoutExpired:
+                server.kill()
+                raise
+        assert first == again
+        assert [client.future(id).result(WAIT_S) for id in (first, second)] == [3, 2]
+        assert isinstance(client.future(wrong).exception(WAIT_S), KeyError)
+        assert client.function("tasks.report")().result(WAIT_S) == 5
+        reminders = [job for job in client.jobs(function="tasks.send_mail") if job.due_at]
+        assert sorted(job.key or "" for job in reminders) == ["review-1", "review-2"]
+        for job in reminders:
+            client.cancel(job.id)
+        assert client.unschedule("shop-report")
