@@ -71,6 +71,7 @@ class Node:
         self.outcomes = Outcomes(["ingress"], self.journal.append, _sessions.__next__, 0, 0.0)
         self.is_cut = False
         """Whether all messages from and to it get lost."""
+        self.is_departing = False
 
     @property
     def open(self) -> list[RunRequest]:
@@ -96,6 +97,7 @@ class Node:
                 running=True,
                 pid=self.pid,
                 origin=f"{ip}:{tid}",
+                is_departing=self.is_departing,
                 **{"open": len(self.open), **load},
             )
             status.MergeFromString(of_session)

@@ -52,6 +52,16 @@ def blob_name(scheduler: str, session: int, run: int) -> str:
     return f"{blob_prefix(scheduler)}{session:x}-{run:x}"
 
 
+def why_not_again(call: Call) -> str:
+    """Return why a call that has ended with a blob cannot run again; "" if it can."""
+    header = call.header
+    if not header.retries:
+        return "give it `retries`, and the result is made again"
+    if call.marks or call.failures + header.fields.repetition >= header.retries:
+        return "it has no `retries` left"
+    return "its large arguments were not kept" if header.fields.has_files else ""
+
+
 class Blob:
     __slots__ = ("asked_at", "call", "error", "key", "machines", "name", "size")
 
@@ -114,7 +124,7 @@ class Blobs:
             self.copy_to(blob, ip, now)
             if self.machines[ip].sessions and not self.machines[ip].stays:
                 self.keep(blob, now)
-        if call.arguments and inputs and call not in self._made_from:
+        if inputs and not why_not_again(call) and call not in self._made_from:
             self._made_from[call] = inputs
             self._made_into.update(inputs)
 
@@ -129,8 +139,8 @@ class Blobs:
         for ip in blob.machines:
             del self.machines[ip].blobs[blob]
             self._to_remove[ip].append(blob.name)
-        if blob.key and not blob.call.header.is_kept:
-            self._effects.removals.append(blob.key)
+        if blob.key or blob.asked_at > -math.inf:  # the answer to `keep` may be lost
+            self._effects.removals.append(BLOBS + blob.name)
         blob.machines, blob.key = {}, ""
 
     def free(self, calls: list[Call]) -> list[Call]:
@@ -167,9 +177,9 @@ class Blobs:
             self._keeping[blob] = None
             self._ask(blob, now)
 
-    def on_unreachable(self, blob: Blob, had_key: bool, now: float) -> None:
-        """Somebody could not fetch a blob; if the reference `had_key`, not even from the store."""
-        if had_key:
+    def on_unreachable(self, blob: Blob, key: str, now: float) -> None:
+        """Somebody could not fetch a blob; with a `key`, not even from there in the store."""
+        if key == blob.key:
             blob.key = ""
         if not blob.key:
             self.keep(blob, now)
@@ -226,14 +236,17 @@ class Blobs:
             machine.until = now + AWAY_S
 
     def on_listed(
-        self, session: ExecutorSession, names: Iterable[str], kept: Iterable[pb.KeptBlob], now: float
-    ) -> None:
-        """Take in what an executor says about the blobs of its machine."""
-        ip = session.address[0]
+        self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], sessions: Iterable[ExecutorSession],
+        now: float,
+    ) -> None:  # fmt: skip
+        """Take in what an executor says about the blobs of its machine.
+
+        `sessions` has those, too, that have not reported since a restart: their runs may have made blobs.
+        """
         for each in kept:
             self._on_kept(ip, each, now)
-        sessions = self._machine(ip, now).sessions
-        running = {f"{each.id:x}-{run:x}" for each in sessions for run in each.calls} if names else set()
+        there = [each for each in sessions if each.address[0] == ip] if names else []
+        running = {f"{each.id:x}-{run:x}" for each in there for run in each.calls}
         for name in names:
             if (blob := self._by_name.get(name)) is not None:
                 self.copy_to(blob, ip, now)

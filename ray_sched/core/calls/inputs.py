@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.blobs import Blob, Blobs
+from ray_sched.core.calls.blobs import Blob, Blobs, why_not_again
 from ray_sched.core.calls.call import DONE, HELD, INPUTS, Call
 from ray_sched.core.calls.table import HOLD, REMAKE, CallTable
 from ray_sched.serialization.values import failure
@@ -26,8 +26,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 WAITS: Final = (INPUTS,)
-LOST: Final = "its result was lost with its machine; give it `retries`, and the result is made again"
-FREED: Final = "its result is needed to make a lost one again, but was removed; give it `retries`, too"
+LOST: Final = "its result was lost with its machine"
+FREED: Final = "its result is needed to make a lost one again, but was removed"
 UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"
 NOT_STORED: Final = "its result cannot be fetched from its machine, and the store does not take it"
 NOT_READY: Final = answer_forms.of_blob(cb.BlobRef(name="?"))
@@ -64,6 +64,8 @@ class Inputs:
         self._find = find
         self._release = release
         self._waiters: dict[Call | Blob, list[Call]] = {}
+        self._sizes: dict[Call, int] = {}
+        """What each call has added to `bytes`. Its arguments are gone when it has ended."""
         self._missed: dict[Call, int] = {}
         """How often each call could not fetch an input that the store had refused."""
 
@@ -111,13 +113,9 @@ class Inputs:
     def why_gone(self, call: Call) -> str:
         """For a call that has ended with a blob: "" if that exists, or can be made again."""
         blob = self._blobs.of.get(call)
-        if (blob is not None and not blob.is_lost) or (
-            call.arguments and call.failures < call.header.options.retries
-        ):
+        if (blob is not None and not blob.is_lost) or not (reason := why_not_again(call)):
             return ""
-        if call.header.options.retries:
-            return "its result was lost with its machine, and it has no `retries` left"
-        return FREED if blob is None else LOST
+        return f"{FREED if blob is None else LOST}; {reason}"
 
     def make_again(self, call: Call, now: float) -> None:
         if call.state == DONE:
@@ -126,8 +124,9 @@ class Inputs:
             self.take(call)
             self.due.append(call)
 
-    def on_missed(self, call: Call, id: str, had_key: bool, now: float) -> InputError | None:
-        """An executor could not fetch an input of a call. Hold the call, or return why it fails."""
+    def on_missed(self, call: Call, id: str, answer: bytes, now: float) -> InputError | None:
+        """An executor could not fetch an input from where `answer` says. Hold the call, or return why it
+        fails."""
         source = self._find(id)
         blob = None if source is None else self._blobs.of.get(source)
         if blob is not None:
@@ -137,7 +136,8 @@ class Inputs:
                 reason = f"{NOT_STORED}: {blob.error}"
                 value = failure(reason, cause=cb.RemoteError.RESULT_LOST)
                 return _error(id, blob.call.header.name, value, reason)
-            self._blobs.on_unreachable(blob, had_key, now)
+            key = answer_forms.blob_in(answer).key if answer_forms.is_blob(answer) else ""
+            self._blobs.on_unreachable(blob, key, now)
         is_keeping = blob is not None and self._blobs.is_keeping(blob)
         self._wait(call, [blob] if blob and is_keeping else [], now)
         self.due += [call] * (not is_keeping)
@@ -147,14 +147,15 @@ class Inputs:
         if call.state != HELD or call.detail != WAITS:
             self._table.transition([call], HOLD, now, WAITS)
         self.waiting[call] = len(awaited)
-        self.bytes += len(call.arguments)
+        self._sizes[call] = size = len(call.arguments)
+        self.bytes += size
         for each in awaited:
             self._waiters.setdefault(each, []).append(call)
 
     def forget(self, call: Call) -> None:
         """A call no longer waits here."""
         if self.waiting.pop(call, None) is not None:
-            self.bytes = max(0, self.bytes - len(call.arguments)) if self.waiting else 0
+            self.bytes -= self._sizes.pop(call)
 
     def wake(self, awaited: Iterable[Call | Blob]) -> None:
         """Calls have ended, or blobs have `settled`."""
@@ -200,7 +201,8 @@ class Inputs:
             return answer_forms.will_be_at(source.header.key_of(source.id)) if source.is_over else NOT_READY
         if (blob := self._blobs.of.get(source)) is not None:
             return self._blobs.answer(blob)
-        return NOT_READY if answer_forms.is_blob(source.answer) else source.answer
+        has_failed = source.detail[0] != pb.Outcome.DONE  # when it was made again
+        return NOT_READY if has_failed or answer_forms.is_blob(source.answer) else source.answer
 
 
 def _error(id: str, name: str, answer: bytes, text: str) -> InputError:

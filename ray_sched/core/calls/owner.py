@@ -149,7 +149,8 @@ class CallOwner(Attempts):
         for name in inputs:
             if (found := self.find(name)) is None or found.id != name or found.header.is_step:
                 return [(id, UnknownInputError(f"the scheduler does not have the call {name[:100]!r}"))]
-        if not self._fitting(header, [arguments], now):
+        is_held = not all(self.table.calls[name].is_over for name in inputs)
+        if not self._fitting(header, [arguments], now, is_held):
             return [(id, self._full())]
         [call] = self.table.add(header, [id], [arguments], now, turn)
         self.table.set_inputs([call], [inputs], now)
@@ -185,7 +186,7 @@ class CallOwner(Attempts):
             self.results.watch(holder, (header.caller, header.reply_to), id, now)
         return True
 
-    def _fitting(self, header: Header, arguments: list[bytes], now: float) -> int:
+    def _fitting(self, header: Header, arguments: list[bytes], now: float, is_held: bool = False) -> int:
         """Return for how many new calls the queue has room. Nested calls always fit: they block an
         executor. So do jobs that need no memory yet."""
         if header.is_delayed and self._due(header, now) - now > self.longest_timer_s:
@@ -195,7 +196,7 @@ class CallOwner(Attempts):
         if header.depth or (len(arguments) <= calls and sum(map(len, arguments)) <= size):
             return len(arguments)
         fitting = sum(total <= size for total in itertools.accumulate(map(len, arguments[: max(0, calls)])))
-        return fitting or int(self.dispatcher.has_room(header))
+        return fitting or int(not is_held and self.dispatcher.has_room(header))
 
     def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
         """Give an open call arguments that need no files. Raises BadMessageError."""
@@ -262,7 +263,7 @@ class CallOwner(Attempts):
             return self.blobs.answer(blob)
         if blob.error and not self.blobs.is_keeping(blob):
             raise NoResourcesError(f"{NOT_STORED}: {blob.take_error()}")
-        self.blobs.on_unreachable(blob, unreachable == blob.key, now)
+        self.blobs.on_unreachable(blob, unreachable, now)
         return b""
 
     # --- from executors ---
@@ -280,7 +281,9 @@ class CallOwner(Attempts):
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
         if status.blobs or status.kept:
-            self.blobs.on_listed(session, status.blobs, status.kept, now)
+            self.blobs.on_listed(
+                address[0], status.blobs, status.kept, self.sessions.by_address.values(), now
+            )
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self.sessions.send_heartbeat(session)
 
@@ -332,8 +335,7 @@ class CallOwner(Attempts):
         elif kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT) and CANCEL in call.marks:
             self._return(call, now)
         elif kind == pb.Outcome.NO_INPUT:
-            had_key = answer_forms.is_blob(value) and bool(answer_forms.blob_in(value).key)
-            if (error := self.inputs.on_missed(call, outcome.error, had_key, now)) is not None:
+            if (error := self.inputs.on_missed(call, outcome.error, value, now)) is not None:
                 self._fail(call, pb.Outcome.FAILED, *error, now)
         elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
             self._count(call.header, 1)
