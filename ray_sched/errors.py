@@ -99,6 +99,14 @@ class NoSuchDagError(RefusedError, LookupError):
     """No DAG of that name exists."""
 
 
+class NoSuchLimitError(RefusedError, LookupError):
+    """No limit of that name exists."""
+
+
+class DeadlockError(RaySchedError, RuntimeError):
+    """A function waits for a call that cannot start before it ends, because both have the same lock."""
+
+
 class NoResourcesError(RefusedError):
     """No executor can take the request now. A later try may succeed."""
 

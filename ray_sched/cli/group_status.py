@@ -75,8 +75,10 @@ def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
             "calls": ingress.get("waiting_calls", 0),
             "oldest_s": ingress.get("oldest_waiting_s", 0.0),
             "retrying": ingress.get("retrying_calls", 0),
+            "held": ingress.get("held_calls", 0),
         },
         "retries": ingress.get("retries", []),
+        **{name: ingress.get(name, []) for name in ("results", "limits", "locks")},
         "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
         "functions": scheduler.get("functions", []),
@@ -115,6 +117,8 @@ def as_tables(state: dict[str, Any]) -> str:
         waiting += f", the oldest for {queue['oldest_s']:.1f} s"
     if queue["retrying"]:
         waiting += f"; {_amount(queue['retrying'], 'call')} waiting for the next attempt"
+    if held := queue["held"] - queue["retrying"]:
+        waiting += f"; {_amount(held, 'call')} waiting for a time, other calls, a limit or a lock"
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
     executors = [
         (
@@ -146,6 +150,11 @@ def as_tables(state: dict[str, Any]) -> str:
     ]
     missing = [(dag, ", ".join(functions)) for dag, functions in sorted(state["missing_pins"].items())]
     actors = [(role, answer.get("error", "ready")) for role, answer in state["actors"].items()]
+    results = [
+        (each["machine"], str(each["results"]), f"{each['bytes'] / 1e6:.1f} MB") for each in state["results"]
+    ]
+    limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
+    locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
         (("DAG", "PINNED NOWHERE, FOR LACK OF ROOM"), missing),
         (("EXECUTORS", "WANTED", "THERE", "STARTING", "WHY"), supply),
@@ -153,6 +162,9 @@ def as_tables(state: dict[str, Any]) -> str:
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
         (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
         (("CALL", "OF", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
+        (("LIMIT", "IN USE", "WAITING"), limits),
+        (("LOCK", "FIRST CALL", "CALLS"), locks),
+        (("MACHINE", "LARGE RESULTS", "SIZE"), results),
         (("DAG", "FUNCTIONS"), [(dag["name"], ", ".join(dag["functions"])) for dag in state["dags"]]),
         (("FUNCTION",), [(name,) for name in state["functions"]]),
         (("RESERVATION", "STATE"), reservations),

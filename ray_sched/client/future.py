@@ -61,7 +61,11 @@ class _RoomEvent(threading.Event):
 class _Waiters(list[Any]):
     """Those of `concurrent.futures.wait` and `as_completed`. They are added while no future can end."""
 
+    check: Callable[[], None] | None = None
+
     def append(self, waiter: Any) -> None:
+        if self.check is not None:
+            self.check()
         if not isinstance(waiter.event, _RoomEvent) and nesting.current() is not None:
             waiter.event = _RoomEvent()
         super().append(waiter)
@@ -99,6 +103,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     # Few futures need lists for these, and each object makes garbage collection slower.
     _done_callbacks: Any = ()
     _waiting: Any = ()
+    locks: frozenset[str] = frozenset()
+    """Not for users: the locks that the call needs, and that its caller has."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -139,6 +145,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """For `concurrent.futures.wait` and `as_completed`, which hold the lock."""
         if self._waiting == ():
             self._waiting = _Waiters()
+            if self.locks:
+                self._waiting.check = self.check_wait
         return self._waiting
 
     def add_done_callback(self, fn: Callable[[Any], object]) -> None:
@@ -283,6 +291,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return received if isinstance(received, bytes) else payload_of(received)
 
     def __await__(self) -> Generator[Any, None, R]:
+        self.check_wait()
         result = asyncio.wrap_future(self)
         return (result if self._has_ended() else nesting.Awaited(result)).__await__()
 
@@ -296,6 +305,11 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def __repr__(self) -> str:
         return f"Future({self.what}, id={self.id!r})"
 
+    def check_wait(self) -> None:
+        """Not for users: raise DeadlockError if this thread would wait for ever."""
+        if self.locks and not self._has_ended():
+            nesting.check_wait(self.locks, self.what)
+
     def _has_ended(self) -> bool:
         return self._state in _ENDED  # `done` of the standard library takes a lock for it, three times a call
 
@@ -305,6 +319,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             return self._exception
         if self._has_ended():
             return super().exception()
+        if self.locks:
+            self.check_wait()
         until = None if timeout is None else time.monotonic() + timeout
         with nesting.waiting():
             self._receive_until(self._has_ended, timeout)

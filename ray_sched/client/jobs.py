@@ -1,8 +1,9 @@
-"""A client's methods for jobs and schedules. `jobs.proto` has their messages."""
+"""A client's methods for jobs, schedules and limits. `jobs.proto` has their messages."""
 
 from __future__ import annotations
 
 import builtins
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -25,6 +26,7 @@ from ray_sched.wire.codec import check_name, parse
 M = TypeVar("M", bound=Message)
 
 STATES: Final = ("waiting", "running", "done", "failed", "cancelled")
+WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0}
 
 
 @dataclass(frozen=True)
@@ -109,6 +111,11 @@ class JobRequests:
     def schedules(self) -> Sequence[pb.Schedule]:
         kind, message = message_types.LIST_SCHEDULES, pb.ListSchedules()
         return self._ask(kind, message, pb.ScheduleList, "list schedules", READ_ATTEMPTS).schedules
+
+    def limit(self, limit: pb.SetLimit) -> None:
+        self._ask(
+            message_types.SET_LIMIT, limit, cb.GenericResponse, f"set limit {limit.name!r}", READ_ATTEMPTS
+        )
 
     def _ask(self, kind: bytes, message: Message, answer: type[M], what: str, attempts: int = 1) -> M:
         parts = [message.SerializeToString(), kind]
@@ -227,9 +234,46 @@ class Jobs(StoredValues):
         """Remove a schedule, and return whether it existed. The jobs that it has made go on."""
         return self._job_requests().unschedule(check_name("a schedule", name))
 
+    def limit(self, name: str, *, concurrency: int | None = None, rate: str | None = None) -> None:
+        """Create or change a [limit](limits.md) for the calls of all programs that have the option
+        `limit=name`.
+
+        Args:
+            name: The name of the limit.
+            concurrency: How many of these calls may run at once.
+            rate: How many attempts may begin in any second, minute or hour: "5/s", "100/min" or "1000/h".
+
+        Raises:
+            BadMessageError: Neither is given, or a value is not allowed.
+
+        Example:
+            ```python
+            client.limit("payments", concurrency=5, rate="100/min")
+            assert square.options(limit="payments")(3).result() == 9
+            ```
+        """
+        message = _limit(check_name("a limit", name), concurrency, rate)
+        self._job_requests().limit(message)
+        self.calls.renewals.limits[name] = message.SerializeToString()
+
     def _job_requests(self) -> JobRequests:
         self.check_has_jobs()
         return JobRequests(self._connection, self._timeout_s)
+
+
+def _limit(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
+    if concurrency is None and rate is None:
+        raise BadMessageError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
+    if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):
+        raise BadMessageError(f"concurrency = {concurrency!r} is not allowed: give a whole number from 1 on")
+    if rate is None:
+        return pb.SetLimit(name=name, concurrency=concurrency)
+    parts = re.fullmatch(r" *([1-9][0-9]{0,8}) */ *(s|min|h) *", rate) if isinstance(rate, str) else None
+    if parts is None:
+        raise BadMessageError(
+            f'rate = {rate!r} is not allowed: give a whole number per s, min or h, such as "100/min"'
+        )
+    return pb.SetLimit(name=name, concurrency=concurrency, rate=int(parts[1]), window_s=WINDOWS_S[parts[2]])
 
 
 def _job(job: pb.Job) -> Job:

@@ -144,6 +144,7 @@ class Session:
         calls, before = new.calls, self._parents_calls
         calls.shows_prints, calls.needs.all_keys = before.shows_prints, self._keys_in_use
         calls.renewals.number, calls.renewals.by_name = before.renewals.number, before.renewals.by_name
+        calls.renewals.limits = before.renewals.limits
         vars(self).update({name: getattr(new, name) for name in self._of_process()})
         del _sessions[new]
 
@@ -310,7 +311,9 @@ class Session:
 
     def check_has_jobs(self) -> None:
         if self.is_original:
-            raise BadMessageError("an original scheduler has neither jobs nor schedules: use `ray-sched up`")
+            raise BadMessageError(
+                "an original scheduler has no jobs, schedules or limits: use `ray-sched up`"
+            )
 
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""

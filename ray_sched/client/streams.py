@@ -59,6 +59,7 @@ class Items:
         if not self._is_ready():
             changed = threading.Event()
             self._wake = changed.set
+            self.future.check_wait()
             with nesting.waiting():
                 while not self._is_ready():
                     changed.wait()
@@ -69,6 +70,7 @@ class Items:
         """As `take`."""
         loop = asyncio.get_running_loop()
         changed: asyncio.Future[None] = loop.create_future()
+        self.future.check_wait()
 
         def wake() -> None:
             if asyncio._get_running_loop() is not loop:

@@ -218,6 +218,7 @@ class Components:
             history=history,
             shows_arguments=config.web.arguments != "hidden",
             resume=self.events.add,
+            on_start=lambda request: self.reports.progress(request, cb.Progress(is_start=True)),
             unlocked=self.unlocked,
         )
         self.library.completed = self.runner.completed

@@ -13,10 +13,23 @@ from typing import Any, Final, NamedTuple
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, INPUTS, PAUSE, QUEUED, SENT, Call, Ended, Sent
+from ray_sched.core.calls.call import (
+    ARGUMENTS,
+    DONE,
+    HELD,
+    INPUTS,
+    PAUSE,
+    QUEUED,
+    RULES,
+    SENT,
+    Call,
+    Ended,
+    Sent,
+)
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.rules import Limit, describe
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -25,6 +38,7 @@ from ray_sched.wire import kinds
 MAX_WAITING_SHOWN: Final = 100
 MAX_RETRIES_SHOWN: Final = 20
 MAX_INPUTS_SHOWN: Final = 3
+MAX_LOCKS_SHOWN: Final = 20
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
@@ -91,9 +105,27 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
             {"machine": ip or "store", "results": count, "bytes": size}
             for ip, count, size in owner.blobs.sizes()
         ],
+        "limits": [_limit(limit, now) for _, limit in sorted(owner.rules.limits.items())],
+        "lock_count": len(locks := owner.rules.locks),
+        "locks": [
+            {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
+            for name, lock in heapq.nlargest(
+                MAX_LOCKS_SHOWN, locks.items(), key=lambda each: len(each[1].calls)
+            )
+        ],
         "calls_by_function": owner.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(program_of(call.id) for call in (*calls, *held))),
         "running_by_program": dict(Counter(program_of(call.id) for call in sent)),
+    }
+
+
+def _limit(limit: Limit, now: float) -> dict[str, Any]:
+    return {
+        "name": limit.name,
+        **limit.settings._asdict(),
+        "running": len(limit.holders),
+        "waiting": len(limit.waiting),
+        "use": describe(limit, now),
     }
 
 
@@ -161,12 +193,14 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.header.is_dag,
         call.header.fields.as_json,
         call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT and not call.marks else "",
-        _waits_for(owner, call),
+        _waits_for(owner, call, now),
     )
 
 
-def _waits_for(owner: CallOwner, call: Call) -> str:
+def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
     """Return what a call waits for, unless that is an executor or a time."""
+    if call.state == HELD and call.detail[0] == RULES:
+        return owner.rules.waits_for(call, now)
     if call.state != HELD or call.detail[0] != INPUTS:
         return ""
     open = [each for each in owner.inputs.of.get(call, ()) if not each.is_over]
@@ -202,10 +236,15 @@ def _sent(owner: CallOwner) -> Iterator[Call]:
 
 
 def _held(owner: CallOwner, most: int | None = None) -> list[Call]:
-    """Return the calls that wait for their next attempt, for their arguments, or for their inputs."""
+    """Return the calls that wait for their next attempt, for their arguments, their inputs, their locks or
+    their limits."""
     timers = itertools.islice(owner.timers, most)
     timed = [call for due, _, call in timers if call.state == HELD and call.detail[1:2] == (due,)]
-    return [*timed, *itertools.islice(owner.inputs.waiting, most)]
+    return [
+        *timed,
+        *itertools.islice(owner.inputs.waiting, most),
+        *itertools.islice(owner.rules.waiting, most),
+    ]
 
 
 def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
@@ -288,7 +327,7 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
     if call.state == HELD and call.detail[0] == PAUSE:
         attempt = f"attempt {call.failures + 1} of {call.header.options.retries + 1}"
         return f"{what}: {attempt} begins in {max(0.0, call.detail[1] - now):.1f} s"
-    if reason := _waits_for(owner, call):
+    if reason := _waits_for(owner, call, now):
         return f"{what}: it waits for {reason}"
     if (blob := owner.blobs.of.get(call)) is not None:
         places = ", ".join([*blob.machines, *["the store"] * bool(blob.key)])

@@ -273,6 +273,7 @@ class CallRequests:
             if header.is_step or (header.is_continued and not header.is_dag):
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
             check_names(self._max_name_bytes, header.name, fields.result_key, fields.client_id)
+            check_names(self._max_name_bytes, header.limit, header.lock)
             _check_delay(fields.options)
             if header.caller:
                 self._check_caller(header.caller, header.reply_to)

@@ -165,10 +165,10 @@ class CallHandler:
         """Return when `flush` has something to do."""
         if self._has_more:
             return -math.inf
-        timers, ahead = self.owner.timers, self.table.ahead
+        ahead = self.table.ahead
         return min(
             self.jobs.due_at,
-            timers[0][0] if timers else math.inf,
+            self.owner.due_at(),
             ahead[0][0] if ahead and self.waiting_calls else math.inf,
         )
 
@@ -178,8 +178,8 @@ class CallHandler:
         """Send the calls for which there is room, and all that the events since the last time have caused."""
         owner, effects, out = self.owner, self.owner.effects, self._out
         owner.release_due(now)
-        self._has_more = self._dispatcher.send_waiting(now) or bool(owner.inputs.due)
-        if has_jobs := bool(owner.table.changed) or now >= self.jobs.due_at:
+        self._has_more = self._dispatcher.send_waiting(now)
+        if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
             self._ledger.note_changes(now)
         owner.blobs.flush()
         owner.results.callers.flush(now)
@@ -422,8 +422,10 @@ class CallHandler:
         except Exception:  # otherwise each further process would fail here, too
             log.exception("the journal of calls is damaged: calls after that point are lost")
         self._ledger.reconcile(now)
+        starts = self._ledger.restore_limits()
         owner.restore(now)
         self._ledger.restore(now)
+        owner.restore_rules(starts, now)
         self.jobs.schedules.restore()
         self.jobs.due_at = now
         journal.snapshot = lambda: ([record] for record in owner.table.snapshot())

@@ -1,4 +1,4 @@
-"""The SQLite tables of jobs, keys and schedules.
+"""The SQLite tables of jobs, keys, schedules and limits.
 
 They are in the file of the embedded store. So a commit that is synced makes the store's earlier writes
 durable, too, and the store can see in `uses` which keys it has to keep. With an Anna they have a file of
@@ -20,6 +20,7 @@ from typing import Any, Final
 from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
+from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.errors import KvsError
 from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared
@@ -51,6 +52,9 @@ CREATE TABLE IF NOT EXISTS schedules (
     name TEXT PRIMARY KEY, cron TEXT, timezone TEXT, program TEXT, header BLOB, arguments BLOB, next_at REAL,
     last_job TEXT, last_at REAL, skipped INTEGER, skipped_at REAL
 );
+CREATE TABLE IF NOT EXISTS limits (name TEXT PRIMARY KEY, concurrency INTEGER, rate INTEGER, window_s REAL);
+CREATE TABLE IF NOT EXISTS limit_starts (name TEXT, attempt TEXT, unix_s REAL);
+CREATE INDEX IF NOT EXISTS limit_starts_by_time ON limit_starts (name, unix_s);
 CREATE TABLE IF NOT EXISTS uses (
     key TEXT, program TEXT, unix_s REAL, PRIMARY KEY (key, program)
 ) WITHOUT ROWID;
@@ -175,6 +179,12 @@ class JobFile:
     def schedules(self) -> list[ScheduleRow]:
         return [*map(ScheduleRow._make, self._read("SELECT * FROM schedules"))]
 
+    def limits(self) -> dict[str, LimitSettings]:
+        return {name: LimitSettings(*settings) for name, *settings in self._read("SELECT * FROM limits")}
+
+    def starts(self) -> list[Start]:
+        return [*map(Start._make, self._read("SELECT * FROM limit_starts"))]
+
     def counts(self) -> dict[str, int]:
         """Return how many jobs are waiting, and how many have failed."""
         return dict(self._read("SELECT state, jobs FROM job_counts"))
@@ -219,6 +229,12 @@ class JobFile:
                     writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
                 else:
                     writer.execute(f"INSERT OR REPLACE INTO schedules VALUES {_marks(len(row))}", row)
+            for name, settings in changes.limits.items():
+                writer.execute("INSERT OR REPLACE INTO limits VALUES (?, ?, ?, ?)", (name, *settings))
+            if changes.starts:
+                writer.executemany("INSERT INTO limit_starts VALUES (?, ?, ?)", changes.starts)
+                latest = {start.limit: start.at for start in changes.starts}
+                writer.executemany(_OLD_STARTS, latest.items())
             if changes.uses:
                 uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
                 writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
@@ -286,6 +302,9 @@ class JobFile:
         return rows, 0
 
 
+_OLD_STARTS: Final = (
+    "DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - (SELECT window_s FROM limits WHERE name = ?1)"
+)
 _EXPIRED: Final = (
     "SELECT number FROM jobs WHERE expires_at > 0 AND expires_at <= ?1 "
     f"AND (key_scope = '' OR ended_at + {REMEMBERED_S} <= ?1)"

@@ -22,6 +22,7 @@ from ray_sched.core.jobs import rows
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
@@ -304,6 +305,14 @@ class JobHandler:
     def on_list_schedules(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         schedules = [listed(row) for _, row in sorted(self.schedules.by_name.items())]
         return pb.ScheduleList(schedules=schedules).SerializeToString()
+
+    def on_limit(self, body: bytes, peer: Peer, now: float) -> None:
+        message = parse(pb.SetLimit, body)
+        check_names(self._max_name_bytes, message.name)
+        self.ledger.set_limit(
+            message.name, LimitSettings(message.concurrency, message.rate, message.window_s)
+        )
+        self.reply_after_commit(peer, OK.body)
 
     def on_uses(self, body: bytes, peer: Peer, now: float) -> None:
         uses = parse(pb.Uses, body)

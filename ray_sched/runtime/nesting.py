@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from ray_sched.errors import BadMessageError, NotRunningError
+from ray_sched.errors import BadMessageError, DeadlockError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
 
@@ -145,6 +145,24 @@ def program_of_calls() -> str:
     """Return the id of the program to which calls of this thread belong; "" if that is this process."""
     function = current()
     return "" if function is None else function.program
+
+
+def held_locks() -> frozenset[str]:
+    """Return the locks of this thread's call, and of the calls that may wait for it."""
+    function = current()
+    if function is None or function.request is None:
+        return frozenset()
+    header = function.request.header
+    return frozenset(filter(None, (header.options.lock, *header.fields.outer_locks)))
+
+
+def check_wait(locks: frozenset[str], what: str) -> None:
+    """Raise DeadlockError if this thread must not wait for a call that needs these locks."""
+    for lock in locks and locks & held_locks():
+        raise DeadlockError(
+            f"{what} needs the lock {lock!r}, which this call or one of its callers has, so it would wait "
+            "for ever: call the Python function directly, do not wait for the result, or make this call a job"
+        )
 
 
 _NO_ROOM_NEEDED = contextlib.nullcontext()

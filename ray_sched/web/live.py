@@ -123,6 +123,7 @@ class Live:
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
                 "retrying": ingress.get("retrying_calls", 0),
             },
+            **{name: ingress.get(name, []) for name in ("limits", "locks", "results")},
             "rates": self._all.rates(now, self._since),
             "executors": [
                 _executor(executor, status.get(names.executor_role(executor["ip"], executor["tid"]), {}))

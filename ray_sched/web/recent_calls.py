@@ -88,6 +88,7 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "executor": ", ".join(call.executors),
         "error": call.error,
         "attempts": call.attempts,
+        "waits_for": call.waits_for,
         "next_attempt_at": call.next_attempt_at or None,
     }
 

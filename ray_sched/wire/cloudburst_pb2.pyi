@@ -30,6 +30,7 @@ class CloudburstError(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NO_RESOURCES: _ClassVar[CloudburstError]
     DAG_ALREADY_EXISTS: _ClassVar[CloudburstError]
     UNKNOWN_INPUT: _ClassVar[CloudburstError]
+    NO_SUCH_LIMIT: _ClassVar[CloudburstError]
 
 class ConsistencyType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -64,6 +65,7 @@ NO_SUCH_DAG: CloudburstError
 NO_RESOURCES: CloudburstError
 DAG_ALREADY_EXISTS: CloudburstError
 UNKNOWN_INPUT: CloudburstError
+NO_SUCH_LIMIT: CloudburstError
 NORMAL: ConsistencyType
 SINGLE: ConsistencyType
 MULTI: ConsistencyType
@@ -267,16 +269,18 @@ class FunctionCall(_message.Message):
     def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., function: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("source", "number", "item", "lines")
+    __slots__ = ("source", "number", "item", "lines", "is_start")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ITEM_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
+    IS_START_FIELD_NUMBER: _ClassVar[int]
     source: str
     number: int
     item: bytes
     lines: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ...) -> None: ...
+    is_start: bool
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ...) -> None: ...
 
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas")

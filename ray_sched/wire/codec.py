@@ -46,6 +46,7 @@ CODES: Final[dict[type[errors.RaySchedError], cb.CloudburstError]] = {
     errors.NoSuchDagError: cb.NO_SUCH_DAG,
     errors.NoResourcesError: cb.NO_RESOURCES,
     errors.DagExistsError: cb.DAG_ALREADY_EXISTS,
+    errors.NoSuchLimitError: cb.NO_SUCH_LIMIT,
     errors.UnknownInputError: cb.UNKNOWN_INPUT,
     # The protocol has no codes for these. NO_RESOURCES tells clients that trying again may help.
     errors.InvalidDagError: cb.EXECUTION_ERROR,
@@ -62,6 +63,7 @@ ERRORS: Final[dict[int, type[errors.RefusedError]]] = {
         errors.NoSuchDagError,
         errors.NoResourcesError,
         errors.DagExistsError,
+        errors.NoSuchLimitError,
         errors.UnknownInputError,
     )
 }

@@ -131,3 +131,15 @@ class Uses(_message.Message):
     program: str
     keys: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, program: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SetLimit(_message.Message):
+    __slots__ = ("name", "concurrency", "rate", "window_s")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_S_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    concurrency: int
+    rate: int
+    window_s: float
+    def __init__(self, name: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[int] = ..., window_s: _Optional[float] = ...) -> None: ...

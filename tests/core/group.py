@@ -18,6 +18,7 @@ from ray_sched.core.executing.outcomes import Outcomes
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.core.policies import load_policy
 from ray_sched.serialization.values import error_in, failure, from_value, to_value
 from ray_sched.wire import calls_pb2 as pb
@@ -120,6 +121,7 @@ class Group:
         self.config = Config().replace(**settings)
         self.plans = {each.name: plan_of(each) for each in (*DAGS, *dags)}
         self.now = 1000.0
+        self.limits: dict[str, LimitSettings] = {}
         self.nodes: dict[int, Node] = {}
         self.runs: list[RunRequest] = []
         self.journal: list[bytes] = []
@@ -141,6 +143,8 @@ class Group:
         self.owner = CallOwner(self.config, self.table, policy, random.Random(1), nonce, 1.6e9)
         self.dispatcher, self.calls = self.owner.dispatcher, self.owner.table.calls
         self.dispatcher.plans = self.plans
+        for name, settings in self.limits.items():
+            self.owner.rules.set_limit(name, settings)
 
     def restart(self, *, from_snapshot: bool = False) -> list[RunRequest]:
         """Kill the Ingress, and begin with its journal."""
@@ -152,6 +156,7 @@ class Group:
         for node in self.nodes.values():
             self.table.on_status(node.status, self.now)
         self.owner.restore(self.now)
+        self.owner.restore_rules((), self.now)
         return self.flush() + [run for tid in self.nodes for run in self.report(tid)]
 
     def flush(self) -> list[RunRequest]:

@@ -51,6 +51,10 @@ export interface Live {
   time: number;
   group: string;
   queue: { calls: number; oldest_s: number; retrying: number };
+  limits: { name: string; use: string; waiting: number }[];
+  /** Those with the most calls. */
+  locks: { name: string; first: string; calls: number }[];
+  results: { machine: string; results: number; bytes: number }[];
   rates: Rates;
   executors: Executor[];
   /** By kind. */
@@ -74,6 +78,8 @@ export interface Call {
   /** How many have begun. */
   attempts: number;
   next_attempt_at: number | null;
+  /** Other calls, a limit or a lock; empty for anything else. */
+  waits_for: string;
 }
 
 /** What has ended. */

@@ -90,7 +90,8 @@ export const State = ({ of }: { of: Call["state"] }) => (
 );
 
 /** Nothing during the first attempt, and if it was the only one. */
-function Attempts({ call: { state, attempts, next_attempt_at } }: { call: Call }) {
+function Attempts({ call: { state, attempts, next_attempt_at, waits_for } }: { call: Call }) {
+  if (waits_for) return <small class="muted">waits for {waits_for}</small>;
   if (state !== "waiting") return attempts > 1 ? <small class="muted">attempt {attempts}</small> : null;
   const when = next_attempt_at ? `begins at ${clock(next_attempt_at)}` : "waits for an executor";
   return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;

@@ -58,6 +58,21 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           ))}
         </ul>
       </section>
+      <Figures
+        title="Limits"
+        head={["Limit", "In use", "Waiting"]}
+        rows={live.limits.map(({ name, use, waiting }) => [name, use, number(waiting)])}
+      />
+      <Figures
+        title="Locks"
+        head={["Lock", "First call", "Calls"]}
+        rows={live.locks.map(({ name, first, calls }) => [name, first, number(calls)])}
+      />
+      <Figures
+        title="Large results"
+        head={["Machine", "Results", "MB"]}
+        rows={live.results.map(({ machine, results, bytes }) => [machine, number(results), number(bytes / 1e6)])}
+      />
       <section>
         <h2>
           Latest calls{" "}
@@ -66,6 +81,37 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         <CallTable limit={8} />
       </section>
     </>
+  );
+}
+
+/** Nothing if there are no rows. */
+function Figures({ title, head, rows }: { title: string; head: string[]; rows: string[][] }) {
+  if (!rows.length) return null;
+  const place = (column: number) => (column === head.length - 1 ? "number" : undefined);
+  return (
+    <section>
+      <h2>{title}</h2>
+      <div class="card table">
+        <table>
+          <thead>
+            <tr>
+              {head.map((text, column) => (
+                <th class={place(column)}>{text}</th>
+              ))}
+            </tr>
+          </thead>
+          <tbody>
+            {rows.map((row) => (
+              <tr key={row[0]}>
+                {row.map((text, column) => (
+                  <td class={place(column)}>{text}</td>
+                ))}
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+    </section>
   );
 }
 

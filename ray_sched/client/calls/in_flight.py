@@ -38,6 +38,7 @@ from ray_sched.errors import (
     FunctionNotFoundError,
     KeyMissingError,
     NoSuchDagError,
+    NoSuchLimitError,
     NotRunningError,
     QueueFullError,
     RaySchedError,
@@ -52,7 +53,7 @@ from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import RETRY_AFTER_MS, parse
-from ray_sched.wire.message_types import ANSWERS, CANCELLATION, LOOKUP
+from ray_sched.wire.message_types import ANSWERS, CANCELLATION, LOOKUP, SET_LIMIT
 
 MAX_NAMES: Final = 10_000
 """Ids in one request."""
@@ -133,7 +134,8 @@ class InFlight:
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
-                if not self._waits_for_inputs(call, error):
+                is_renewed = isinstance(error, NoSuchLimitError) and self._renew_limit(call)
+                if not is_renewed and not self._waits_for_inputs(call, error):
                     self.fail(call, error)
             else:
                 self._finish(call, id.encode())
@@ -216,6 +218,18 @@ class InFlight:
         threading.Thread(target=renew, name="renew", daemon=True).start()
         return True
 
+    def _renew_limit(self, call: OpenCall) -> bool:
+        """Create a limit of this client again for a group that was started anew, and then send the call."""
+        message = self.renewals.limits.get(call.options.limit or "")
+        if message is None or call.has_renewed_limit:
+            return False
+        call.has_renewed_limit = True
+        with contextlib.suppress(NotRunningError):  # sending the call says so
+            parts = [message, SET_LIMIT]
+            self._connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", LOOKUP_S, lambda _: None)
+        self._send_again(call)
+        return True
+
     def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
         """The scheduler has refused a call, or has not replied."""
         is_late = isinstance(reply, TimedOutError) and (
@@ -232,6 +246,7 @@ class InFlight:
                 self._send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
             elif not (
                 self._waits_for_inputs(call, error)
+                or (isinstance(error, NoSuchLimitError) and self._renew_limit(call))
                 or (isinstance(error, NoSuchDagError) and self._renew(call, is_new=False))
             ):
                 self.fail(call, error)

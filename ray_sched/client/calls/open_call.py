@@ -32,6 +32,7 @@ class OpenCall:
     """Whether the scheduler has arguments for it that are in files of this program."""
     is_renewed = False
     """Whether its function or DAG was registered again for it."""
+    has_renewed_limit = False
     failures = 0
     """Counted here only for results of original programs: see `stored_results.py`."""
     held: list[bytes | Lattice | LargeResult] | None = None

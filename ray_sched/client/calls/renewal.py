@@ -22,6 +22,8 @@ class Renewals:
         """Changes when everything has to be registered again."""
         self.by_name: dict[str, Register] = {}
         """How to register the functions and DAGs that have public names."""
+        self.limits: dict[str, bytes] = {}
+        """The serialized `SetLimit`s of this client, by name."""
         self._at = 0.0
         self._lock = threading.Lock()
 

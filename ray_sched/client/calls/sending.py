@@ -139,7 +139,7 @@ class Calls:
     ) -> list[Future[Any]] | None:  # fmt: skip
         """As `call_function` for each item, but faster. Returns None, and makes no call, unless all arguments
         are small, and the calls differ in nothing else."""
-        if self._is_original or options.key is not None or spans.are_on():
+        if self._is_original or options.key is not None or spans.are_on() or nesting.held_locks():
             return None
         given = [each for each in map(small_arguments, items) if each is not None]
         if len(given) < len(items):
@@ -254,6 +254,11 @@ class Calls:
             call.header += pb.CallHeader(traceparent=spans.of_call(future.what, future)).SerializeToString()
         if self.shows_prints:
             call.context = contextvars.copy_context()
+        if nesting.home is not None and (held := nesting.held_locks()):
+            needed = [each.locks for each in call.dependencies.futures.values()]
+            future.locks = held & frozenset([options.lock or ""]).union(*needed)
+            if not options.detached:
+                call.header += pb.CallHeader(outer_locks=sorted(held)).SerializeToString()
         unfinished[future] = call
         if not self._has_called:
             self._on_first_call()
@@ -326,9 +331,12 @@ class Calls:
         call.wants_result = False
         inputs.only_jobs(call.dependencies, self._open.sent)
         accepted = self._start(call, given, options)
+        locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
-        return self.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
+        future = self.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
+        future.locks = locks
+        return future
 
     def future_of_job(self, what: str, id: str, timeout_s: float) -> Future[Any]:
         """Return the future of a job that the scheduler has."""

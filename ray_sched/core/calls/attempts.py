@@ -33,6 +33,7 @@ from ray_sched.core.calls.call import (
     STEPS,
     Call,
     Header,
+    header_of,
 )
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.dispatch import Dispatcher
@@ -55,8 +56,10 @@ from ray_sched.core.calls.table import (
 )
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.executing.run_log import CANCELLED
+from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.original_executors import SharedArgumentError
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.policies import Policy, Rng
 from ray_sched.core.stats.call_counts import CallCounts
 from ray_sched.errors import (
@@ -110,7 +113,8 @@ class Attempts:
         self.results = Results(config, table, effects, nonce + 1)
         self.handed_over = HandedOver(table, self.results, effects, config.scheduler.silent_call_timeout_s)
         self.blobs = self.results.blobs
-        self.sessions.on_ended = self.blobs.on_executor_gone
+        self.sessions.on_ended = self._on_session_ended
+        self.rules = Rules(table, self._deepen)
         self.inputs = Inputs(table, self.blobs, self.find, self.results.release)
         self.dispatcher = Dispatcher(
             config, self, table, executors, self.sessions, self.inputs, effects, policy, rng
@@ -148,7 +152,18 @@ class Attempts:
             self.sessions.by_address.get(call.detail[0][0]) if call.state == SENT and call.detail[1] else None
         )
 
+    def _on_process_ended(self, session: ExecutorSession, now: float) -> None:
+        while session.lingering:
+            self.rules.stop_lingering(session.lingering.pop(), now)
+
+    def _on_session_ended(self, session: ExecutorSession, now: float) -> None:
+        self._on_process_ended(session, now)
+        self.blobs.on_executor_gone(session, now)
+
     # --- transitions ---
+
+    def preferred(self, call: Call) -> Address | None:
+        return self.rules.executor_of(call)
 
     def on_handed_over(self, call: Call, now: float) -> None:
         self.handed_over.add(call, now)
@@ -188,24 +203,43 @@ class Attempts:
                 self.on_unsendable(call, error, now)
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
-        """Let a call that is in no queue wait for its inputs, or else for an executor."""
-        whole = self.dag_run_of(call).call if call.header.is_step else call
-        if whole.inputs and whole.state != DONE:
-            verdict = self.inputs.check(call, whole, now)
-            if isinstance(verdict, InputError):
-                self._fail(call, pb.Outcome.FAILED, *verdict, now)
-            if verdict is not True:
+        """Let a call that is in no queue wait: for its inputs, its lock and its limit, and for an
+        executor."""
+        try:
+            self.rules.join(call, lambda each: self.inputs.take(each) if each.inputs else (), now)
+            if not self._has_inputs(call, now):
                 return
-            if (size := len(whole.arguments) + call.input_bytes) > self._limits.max_message_bytes:
-                hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
-                self.on_unsendable(
-                    call, BadMessageError(f"its arguments and inputs have {size} bytes: {hint}"), now
-                )
-                return
-        if call.state == HELD:
             self.inputs.forget(call)
+            if call.header.is_ruled:
+                self.rules.hold(call, now)
+                return
+        except RaySchedError as error:
+            self.on_unsendable(call, error, now)
+            return
+        if call.state == HELD:
             self.table.transition([call], RELEASE, now)
         self._place([call], now, first=first)
+
+    def _has_inputs(self, call: Call, now: float) -> bool:
+        """If not, the call is HELD or has ended. Raises BadMessageError."""
+        whole = self.whole(call)
+        if not whole.inputs or whole.state == DONE:
+            return True
+        verdict = self.inputs.check(call, whole, now)
+        if isinstance(verdict, InputError):
+            self._fail(call, pb.Outcome.FAILED, *verdict, now)
+        elif verdict and (size := len(whole.arguments) + call.input_bytes) > self._limits.max_message_bytes:
+            hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
+            raise BadMessageError(f"its arguments and inputs have {size} bytes: {hint}")
+        return verdict is True
+
+    def _deepen(self, call: Call, depth: int, now: float) -> None:
+        is_queued = call.queue is not None
+        self.dispatcher.waiting.remove(call, for_good=True)
+        deeper = header_of(call.header.raw + pb.CallHeader(depth=depth).SerializeToString())
+        self.table.rewrite(call, deeper, call.arguments, now)
+        if is_queued:
+            self._place([call], now)
 
     def _release(self, call: Call, now: float) -> None:
         self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
@@ -226,8 +260,10 @@ class Attempts:
         self._hold(call, HOLD, (PAUSE, until, *error), now)
 
     def is_far(self, call: Call) -> bool:
-        """Return whether a job has a pause that is too long for a timer. One with inputs has to hold them."""
-        is_paused = call.state == HELD and call.detail[0] == PAUSE and call.header.is_job and not call.inputs
+        """Return whether a job has a pause that is too long for a timer. It stays in memory if it holds
+        inputs, or a place in a lock."""
+        is_paused = call.state == HELD and call.detail[0] == PAUSE and call.header.is_job
+        is_paused = is_paused and not call.inputs and not (call.header.lock and call.failures)
         return is_paused and call.detail[1] - call.events[1] > self.longest_timer_s
 
     def take_back(self, call: Call, until: float, now: float) -> None:
@@ -249,7 +285,7 @@ class Attempts:
             self._stop(run, pb.Cancellation.WAITING, now)
 
     def _ask_for_arguments(self, call: Call, now: float) -> None:
-        whole = self.dag_run_of(call).call if call.header.is_step else call
+        whole = self.whole(call)
         header = whole.header
         if call.state == SENT and header.fields.has_replaced_files:  # it was sent before they came
             self._return(call, now)
@@ -356,6 +392,10 @@ class Attempts:
     def dag_run_of(self, step: Call) -> DagRun:
         return self._dag_runs[step.id.rsplit("/", 2)[0]]
 
+    def whole(self, call: Call) -> Call:
+        """Return the DAG call of a step, and any other call as it is."""
+        return self.dag_run_of(call).call if call.header.is_step else call
+
     def steps_of(self, call: Call) -> list[Call]:
         """Return the steps of the present attempt at a DAG with branches."""
         run = self._dag_run_for(call)
@@ -370,6 +410,7 @@ class Attempts:
         serial = next(self._serials)
         run = DagRun(call, plan, serial)
         self._dag_runs[run.name] = run
+        self.rules.linger(call)
         self.table.transition([call], EXPAND, now, (STEPS, serial, plan.raw))
         self.dispatcher.arrivals.on_dag(plan.name, plan.names, now)
         self._begin_steps(run, None, now)
@@ -403,6 +444,7 @@ class Attempts:
                 self._fail(run.call, pb.Outcome.MAY_RETRY, reason, failure(reason), now)
         if not run.open and self._dag_runs.pop(run.name, None) is not None:
             self.table.transition([*run.steps.values()], FORGET, now)
+            self.rules.stop_lingering(run.call, now)
 
     def _stop(self, run: DagRun, scope: pb.Cancellation.Scope, now: float) -> None:
         """Begin no further steps, and cancel the open ones."""

@@ -26,6 +26,8 @@ ARGUMENTS: Final = "arguments"
 """Held until its client sends arguments that need no files. The deadline follows."""
 INPUTS: Final = "inputs"
 """Held until the calls whose results it needs have them: see `inputs.py`."""
+RULES: Final = "rules"
+"""Held until it gets its lock and its limit: see `placement/rules.py`."""
 STEPS: Final = "steps"
 """Held while the functions of a DAG with branches run, as calls of their own. A serial number and the DAG
 follow."""
@@ -81,6 +83,10 @@ class Header:
         """Whether other programs may ask for the result."""
         self.is_job = options.detached and not self.is_step
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
+        self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
+        self.is_ruled = bool(self.limit or self.lock)
+        self.is_followed = self.is_kept or self.is_ruled
+        """Whether others are told of its transitions."""
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
         self.derived: dict[Any, Header] = {}
@@ -145,6 +151,11 @@ class Call:
         """How many parts of the Ingress still need it."""
         self.input_bytes = 0
         """What its inputs add to each run."""
+
+    @property
+    def needs_ours(self) -> bool:
+        """Whether original executors cannot run it: they do not report its end, and read no inputs."""
+        return bool(self.failures or self.inputs or self.header.is_ruled)
 
     @property
     def is_over(self) -> bool:

@@ -26,7 +26,7 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
-from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.original_executors import (
@@ -59,6 +59,7 @@ class Owner(Protocol):
 
     def dag_run_of(self, step: Call) -> DagRun: ...
     def expand(self, call: Call, plan: Plan, now: float) -> None: ...
+    def preferred(self, call: Call) -> Address | None: ...
     def on_handed_over(self, call: Call, now: float) -> None: ...
     def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None: ...
 
@@ -137,7 +138,7 @@ class Dispatcher:
             is_for_ours = runs_on_ours(self._executors, plan) or (
                 again and not is_held_by_originals(self._executors, plan)
             )
-            if not (is_for_ours or call.failures or call.inputs) and self._hand_over_dag(plan, call, now):
+            if not (is_for_ours or call.needs_ours) and self._hand_over_dag(plan, call, now):
                 return
             if not plan.is_chain:
                 for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
@@ -151,7 +152,7 @@ class Dispatcher:
             if kind not in self._known_kinds:
                 raise BadMessageError(kinds.unknown(kind, self._known_kinds))
             lane = self.waiting.lanes[kind]
-            queue = lane.ours if header.is_step or call.failures or call.inputs else lane.any
+            queue = lane.ours if header.is_step or call.needs_ours else lane.any
             may_refuse = (
                 is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
             )
@@ -295,6 +296,9 @@ class Dispatcher:
         run_us, request = self._work_us(functions), self._request_of(call, functions[0], kind)
         if executor is None and call.inputs:
             executor = self._near_data.nearest(call, kind)
+        if executor is None and header.lock and (address := self._owner.preferred(call)) is not None:
+            last = executors.executors.get(address)
+            executor = last if last and last.has_room and last.kind == kind and not last.runs else None
         executor = executor or self._reserved_for(call, kind, run_us, now)
         executor = executor or self._choice.for_call(
             header, request, kind, queue is self.waiting.lanes[kind].any

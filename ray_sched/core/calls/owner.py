@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -24,6 +24,7 @@ from ray_sched.core.calls.call import (
     INPUTS,
     PAUSE,
     QUEUED,
+    RULES,
     SENT,
     STEPS,
     Call,
@@ -41,12 +42,14 @@ from ray_sched.core.calls.table import (
     FORGET,
     FORGOTTEN,
     HOLD,
+    RELEASE,
     RETURN,
     STREAM,
 )
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.original_executors import SharedArgumentError
+from ray_sched.core.placement.rules import Start
 from ray_sched.errors import (
     BadMessageError,
     NoResourcesError,
@@ -86,6 +89,11 @@ class CallOwner(Attempts):
 
         `inputs` is empty, or has for each call the ids of the calls whose results it needs.
         """
+        try:
+            if header.is_ruled:
+                self._check_rules(header)
+        except RaySchedError as error:
+            return [(id, error) for id in ids if id not in self.table.calls]
         if inputs:
             return [
                 refusal
@@ -124,6 +132,10 @@ class CallOwner(Attempts):
             for call in calls:
                 self.pause(call, self._due(header, now), now)
             return refusals
+        if header.is_ruled:
+            for call in calls:
+                self.admit(call, now)
+            return refusals
         for some in [[call] for call in calls] if header.is_dag or not calls else [calls]:
             try:
                 self.dispatcher.place(some, now, is_new=True)
@@ -161,6 +173,18 @@ class CallOwner(Attempts):
             self.admit(call, now)
         return []
 
+    def _check_rules(self, header: Header) -> None:
+        executors = self._executors
+        if header.limit:
+            self.rules.limit_named(header.limit)
+        if header.is_continued:
+            raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
+        if not executors.ours and any(each.reported for each in executors.executors.values()):
+            raise BadMessageError(
+                "original executors do not report the end of a call, so it can have neither a limit nor a "
+                "lock: add an executor of ray_sched"
+            )
+
     def _due(self, header: Header, now: float) -> float:
         options = header.options
         return max(now + options.delay_s, options.at_unix_s - self.sessions.unix_offset_s)
@@ -174,8 +198,10 @@ class CallOwner(Attempts):
 
     def _waiting(self) -> tuple[int, int]:
         """Return how many calls count against the limits of the queue, and their bytes."""
-        queued, inputs = self.dispatcher.waiting, self.inputs
-        return queued.count + len(inputs.waiting), queued.bytes + inputs.bytes
+        queued, inputs, rules = self.dispatcher.waiting, self.inputs, self.rules
+        return queued.count + len(inputs.waiting) + len(
+            rules.waiting
+        ), queued.bytes + inputs.bytes + rules.bytes
 
     def _join(self, header: Header, id: str, now: float) -> bool:
         """Return whether another call has the key. Its result is that of this call, too."""
@@ -277,6 +303,12 @@ class CallOwner(Attempts):
         if (state := (status.origin, status.is_departing)) != (session.origin, session.is_departing):
             session.origin, session.is_departing = state
             self.blobs.on_executor(session, not session.is_departing, now)
+        if session.lingering and not status.is_ending:
+            self._on_process_ended(session, now)
+        elif status.is_ending and not session.lingering:
+            session.lingering = [self.whole(call) for call in session.calls.values()]
+            for call in session.lingering:
+                self.rules.linger(call)
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
@@ -322,7 +354,10 @@ class CallOwner(Attempts):
             self._return(call, now)
 
     def _on_progress(self, call: Call, progress: cb.Progress, now: float) -> None:
-        header, id = call.header, self.dag_run_of(call).call.id if call.header.is_step else call.id
+        header, id = call.header, self.whole(call).id
+        if progress.is_start:
+            self.rules.on_started(self.whole(call), now)
+            return
         if progress.HasField("item") and STREAM not in call.marks:
             self.table.transition([call], STREAM, now)
         if header.reply_to:
@@ -360,7 +395,7 @@ class CallOwner(Attempts):
     # --- time ---
 
     def release_due(self, now: float) -> None:
-        """Go on with the HELD calls whose time has come, or whose inputs have."""
+        """Go on with the HELD calls whose time has come, or that have their inputs, locks and limits."""
         inputs, blobs = self.inputs, self.blobs
         while inputs.due or blobs.settled:
             inputs.wake(blobs.settled)
@@ -374,6 +409,15 @@ class CallOwner(Attempts):
             elif call.state == HELD and call.detail[:2] == (ARGUMENTS, due):
                 reason = f"{NOT_SHARED}, and its program has not sent them again"
                 self._fail(call, pb.Outcome.NOT_RUN, reason, failure(reason), now)
+        for call in self.rules.grant(now) if self.rules.due_at <= now else ():
+            self.table.transition([call], RELEASE, now)
+            self._place([call], now)
+
+    def due_at(self) -> float:
+        """Return when `release_due` has something to do."""
+        if self.inputs.due or self.blobs.settled:
+            return -math.inf
+        return min(self.timers[0][0] if self.timers else math.inf, self.rules.due_at)
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
@@ -393,7 +437,7 @@ class CallOwner(Attempts):
                     self._turn_away(call, now)
         sent = (call for session in self.sessions.by_address.values() for call in session.calls.values())
         calls = itertools.chain(sent, self.dispatcher.waiting)
-        return len({self.dag_run_of(call).call if call.header.is_step else call for call in calls})
+        return len({self.whole(call) for call in calls})
 
     def stop(self, now: float) -> None:
         """End all open calls with an error. Durable jobs go on waiting, and those that run lose an
@@ -417,6 +461,7 @@ class CallOwner(Attempts):
             if call.state == HELD and call.detail[0] == STEPS:
                 run = DagRun(call, plan_of(parse(cb.Dag, call.detail[2])), call.detail[1])
                 self._dag_runs[run.name] = run
+                self.rules.linger(call)
             if call.header.key and not call.header.is_step and CANCEL not in call.marks:
                 for earlier in self.results.keys.add(call):
                     earlier.holds -= 1
@@ -439,7 +484,9 @@ class CallOwner(Attempts):
                 self.blobs.add(call, [*filter(None, map(self.table.calls.get, call.inputs))], now)
         self.results.restore([call for call in calls if call.state == DONE and not call.header.is_step], now)
         for call in calls:
-            if call.state == QUEUED and call.queue is None:
+            if (call.state == QUEUED and call.queue is None) or (
+                call.state == HELD and call.detail[0] == RULES
+            ):
                 self.admit(call, now)
             elif call.state == HELD and call.detail[0] == INPUTS:
                 self.inputs.due.append(call)
@@ -447,3 +494,7 @@ class CallOwner(Attempts):
                 latest = math.inf if call.header.is_job else now + 2 * LONGEST_PAUSE_S
                 due = min(call.detail[1], latest) if call.detail[0] == PAUSE else now
                 self._hold(call, HOLD, (PAUSE, due, *call.detail[2:]), now)
+
+    def restore_rules(self, starts: Iterable[Start], now: float) -> None:
+        """The last step of a restart, when the table has all open calls."""
+        self.rules.restore(starts, lambda call: self._due(call.header, call.came_at), now)

@@ -88,6 +88,10 @@ class CallQueue:
                     return call
         return None
 
+    def drop_entry(self, call: Call) -> None:
+        """Before `take`, so that the call may be added again. This searches its deque."""
+        self._calls[call.header.depth][call.header.priority][call.turn][call.header.name].remove(call)
+
     def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
         """Remove a call, and up to `most` in all with its header if it is the first of its function.
 
@@ -172,9 +176,12 @@ class WaitingCalls:
         self._count(queue, calls, -1)
         return calls
 
-    def remove(self, call: Call) -> None:
-        """Take a call out of its queue, if it is in one. It must not be added again, unless it was next."""
+    def remove(self, call: Call, *, for_good: bool = False) -> None:
+        """Take a call out of its queue, if it is in one. It must not be added again, unless it was next, or
+        is removed `for_good`."""
         if (queue := call.queue) is not None:
+            if for_good:
+                queue.drop_entry(call)
             self._count(queue, queue.take(call, 1, False), -1)
 
     def _count(self, queue: CallQueue, calls: Sequence[Call], sign: int) -> None:

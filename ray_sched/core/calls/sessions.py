@@ -58,6 +58,8 @@ class ExecutorSession:
         """The same, of those that the executor has received."""
         self.reports = Incoming()
         self.confirmed = 0
+        self.lingering: list[Call] = []
+        """Calls whose functions may run until the present process has ended."""
         self.origin, self.is_departing = "", False
         self.pid = self.oldest_report = 0
         """As in its latest status."""

@@ -7,7 +7,7 @@ records through the same method.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice, repeat
 from operator import attrgetter
 from typing import Any, Final
@@ -65,6 +65,8 @@ class CallTable:
         """The latest calls that have left the table, or were refused, without arguments and results."""
         self.changed: dict[Call, None] | None = None
         """The calls with `is_kept` that were added or have changed. Whoever sets this empties it."""
+        self.on_ruled: Callable[[Sequence[Call], float], None] = lambda calls, now: None
+        """Gets calls with a lock or a limit after their transitions."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
@@ -97,10 +99,12 @@ class CallTable:
 
         Raises KeyError if the event is not legal for a call.
         """
-        following, ids = TRANSITIONS[event], []
+        following, ids, followed = TRANSITIONS[event], [], []
         for call in calls:
             call.state = following[call.state]
             ids.append(call.id)
+            if call.header.is_followed:
+                followed.append(call)
         self.records.append((event, ids, now, detail, values))
         if event == FORGET:
             for call in calls:
@@ -116,11 +120,10 @@ class CallTable:
                 call.events = call.events, now, event, detail
         else:
             is_retry, needs_arguments = event in (RETRY, REMAKE), event not in WITHOUT_ARGUMENTS
-            if calls and calls[0].header.is_kept:
-                if event in (END, STORE) and calls[0].header.is_job:  # a failed one can be run again
-                    needs_arguments = event == END or detail[0] != Outcome.DONE
-                if self.changed is not None:
-                    self.changed.update(dict.fromkeys(calls))
+            if followed and event in (END, STORE) and calls[0].header.is_job:  # a failed one can be run again
+                needs_arguments = event == END or detail[0] != Outcome.DONE
+            if followed and self.changed is not None:
+                self.changed.update({call: None for call in followed if call.header.is_kept})
             for call, value in zip(calls, values or repeat(None), strict=False):
                 call.detail, call.value, call.events = detail, value, (call.events, now, event, detail)
                 call.failures += is_retry
@@ -129,6 +132,8 @@ class CallTable:
             if event == END and calls and not calls[0].header.is_step:
                 self.ended += len(calls)
                 self.latest_ended.extend(calls)
+        if followed and (ruled := [call for call in followed if call.header.is_ruled]):
+            self.on_ruled(ruled, now)
 
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
         """Give a call another header and other arguments."""

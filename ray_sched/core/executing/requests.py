@@ -31,6 +31,7 @@ class RunHeader(Header):
         self.dag = self.name if self.is_dag else fields.step.dag
         """Empty for the call of a single function."""
         self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
+        self.has_limit = bool(self.options.limit)
         self.time_limit_s = self.options.time_limit_ms / 1000
         self.is_causal = fields.consistency != cb.NORMAL
         self.has_next, self.batching = fields.step.has_next, fields.step.batching

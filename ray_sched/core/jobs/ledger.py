@@ -28,6 +28,7 @@ from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.errors import RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
@@ -112,6 +113,15 @@ class Ledger:
             elif call.state == SENT and (whole := owner.dag_run_of(call).call).state != DONE:
                 self._note(whole, now)
         changed.clear()
+        if starts := owner.rules.new_starts:
+            self.changes.starts += [start._replace(at=self.unix_s(start.at)) for start in starts]
+            starts.clear()
+
+    def set_limit(self, name: str, settings: LimitSettings) -> None:
+        """Raises BadMessageError."""
+        self.owner.rules.check_new(name, settings)
+        self.owner.rules.set_limit(name, settings)
+        self.changes.limits[name] = settings
 
     def _note(self, call: Call, now: float) -> None:
         self._far.discard(call)
@@ -173,6 +183,7 @@ class Ledger:
         owner, failed, changes = self.owner, self._written, self.changes
         self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
         changes.removed |= failed.removed
+        changes.limits = failed.limits | changes.limits
         changes.schedules, changes.uses = failed.schedules | changes.schedules, failed.uses | changes.uses
         self._writing, self._written = {}, Commit()
         self.take_back(now)
@@ -420,6 +431,12 @@ class Ledger:
         changed.update(dict.fromkeys(calls.values()))
         for call in calls.values():
             self._hold(call)
+
+    def restore_limits(self) -> list[Start]:
+        """Set the limits, and return the attempts that count against their rates."""
+        for name, settings in self.rows.limits().items():
+            self.owner.rules.set_limit(name, settings)
+        return [start._replace(at=start.at - self.unix_s(0.0)) for start in self.rows.starts()]
 
     def restore(self, now: float) -> None:
         """Go on with the open rows that the table lacks."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
+from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.wire import calls_pb2 as pb
 
 WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
@@ -75,9 +76,11 @@ class Commit:
     """By name; None for one that is removed."""
     uses: dict[tuple[str, str], float] = field(default_factory=dict)
     """When a program has said that it needs a key of the store, by key and program."""
+    limits: dict[str, LimitSettings] = field(default_factory=dict)
+    starts: list[Start] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.removed or self.rows or self.schedules or self.uses)
+        return bool(self.removed or self.rows or self.schedules or self.uses or self.limits or self.starts)
 
 
 class Rows(Protocol):
@@ -97,3 +100,8 @@ class Rows(Protocol):
     def shelved_of(self, program: str) -> list[Row]: ...
 
     def schedules(self) -> list[ScheduleRow]: ...
+
+    def limits(self) -> dict[str, LimitSettings]: ...
+
+    def starts(self) -> list[Start]:
+        """Return those that may still count against a rate."""

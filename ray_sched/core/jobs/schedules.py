@@ -43,6 +43,8 @@ class Schedules:
             raise BadMessageError("a schedule needs a name and a function")
         if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
             raise BadMessageError("the jobs of a schedule can have no key, delay, stream or files")
+        if options.limit:
+            self._ledger.owner.rules.limit_named(options.limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
             raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
         if not (next_at := Cron(cron, timezone).after(self._ledger.unix_s(now))):

@@ -66,6 +66,7 @@ class Reports:
         """The pinned functions."""
         self.running = True
         self.origin, self.is_departing = "", False
+        self.is_ending = False
         self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
         self._process = random.SystemRandom().getrandbits(64) if replaces_process else 0
@@ -264,6 +265,7 @@ class Reports:
             self.last_utilization,
             self.origin,
             self.is_departing,
+            self.is_ending,
         )
         if state != self._state:
             self._state = state
@@ -282,6 +284,7 @@ class Reports:
                 busy=self.last_utilization,
                 origin=self.origin,
                 is_departing=self.is_departing,
+                is_ending=self.is_ending,
             ).SerializeToString()
         load = internal.ThreadStatus()
         self._load.fill(load, self.open_runs, now := time.monotonic())

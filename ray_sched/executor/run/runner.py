@@ -46,6 +46,7 @@ class Runner:
 
     Args:
         resume: Takes a request that has to wait for async calls.
+        on_start: Reports that the function of a call with a limit begins.
         unlocked: Releases the executor's lock while user code runs.
     """
 
@@ -63,6 +64,7 @@ class Runner:
         history: History,
         shows_arguments: bool,
         resume: Callable[[KeysExist], None],
+        on_start: Callable[[RunRequest], None],
         unlocked: AbstractContextManager[object],
     ) -> None:
         self._functions = functions
@@ -76,6 +78,7 @@ class Runner:
         self._history = history
         self._shows_arguments = shows_arguments
         self._resume = resume
+        self._on_start = on_start
         self._unlocked = unlocked
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
@@ -131,6 +134,9 @@ class Runner:
             prepared = self._arguments.read(run, not run.batched and not is_plain(function))
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
+        for request in run.requests:
+            if request.header.has_limit and not request.position:
+                self._on_start(request)
         self._prints.set_level(header.prints)
         if run.batched:
             good = [each[0] for each in prepared if not isinstance(each, Failed)]

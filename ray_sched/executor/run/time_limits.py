@@ -70,7 +70,7 @@ class TimeLimits:
         with parts.lock:
             if function.has_returned or function not in self._run_thread.running.all:
                 return
-            function.has_returned = True
+            function.has_returned = parts.reports.is_ending = True
             run_s = time.monotonic() - function.began
             for request in function.requests:
                 parts.endings.end(request, Failed(error), run_s, run_s)

@@ -128,6 +128,9 @@ class Group:
             "time": at,
             "group": "127.0.0.1",
             "queue": {"calls": waiting, "oldest_s": waiting * 0.04, "retrying": 0},
+            "limits": [],
+            "locks": [],
+            "results": [],
             "rates": rates(at, 40 if self.functions else 0),
             "supply": {"CPU": {"wanted": 6, "there": 5, "starting": 1, "why": "calls need 6"}},
             "executors": [

@@ -1,0 +1,409 @@
+"""Limits and locks: which of the calls that have one may wait for an executor?
+
+Such a call is HELD until it is first in its lock and its limit has room. Then it takes both. What it has
+follows from its state in the table, so no failure can lose a slot.
+
+- A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
+  through retries.
+- A call has its slot of a limit while it is QUEUED or SENT. Programs take turns for slots.
+- An attempt counts against a rate from then on, until a window after its executor has reported its start.
+- A call keeps both while its code may run: a DAG that has failed until its last function ends, and a call
+  that is stopped until its process ends.
+- A call for which a more deeply nested one waits here gets that depth: otherwise it might find no executor.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, RULES, SENT, STEPS, Call, CallerId
+from ray_sched.core.calls.table import HOLD, REMAKE, RETRY, CallTable
+from ray_sched.core.placement.executor import Address
+from ray_sched.errors import BadMessageError, NoSuchLimitError
+
+MAX_LIMITS: Final = 100_000
+MAX_NAMES_SHOWN: Final = 20
+MAX_SEARCHED: Final = 1000
+"""Inputs of a call, and their inputs, that are searched for its own lock."""
+
+
+class LimitSettings(NamedTuple):
+    """0 stands for "any number"."""
+
+    concurrency: int
+    rate: int
+    window_s: float
+
+
+class Start(NamedTuple):
+    """An attempt that counts against a rate."""
+
+    limit: str
+    attempt: str
+    at: float
+
+
+class Limit:
+    def __init__(self, name: str, settings: LimitSettings) -> None:
+        self.name = name
+        self.settings = settings
+        self.holders: dict[Call, None] = {}
+        self.unstarted: set[Call] = set()
+        """The holders that are not in `starts` yet."""
+        self.starts: deque[float] = deque()
+        self.waiting: dict[Call, int] = {}
+        """Each with the serial number of its valid entry in `order`."""
+        self.order: list[tuple[int, int, int, int, Call]] = []
+        """A heap: depth, priority, round, serial number."""
+        self.round = 0
+        self.rounds: dict[CallerId, int] = {}
+        self.wakes_at = math.inf
+
+    def room(self, now: float) -> float:
+        concurrency, rate, window_s = self.settings
+        while self.starts and (not rate or self.starts[0] + window_s <= now):
+            self.starts.popleft()
+        return min(
+            (concurrency or math.inf) - len(self.holders),
+            (rate or math.inf) - len(self.starts) - len(self.unstarted),
+        )
+
+    def first(self) -> Call | None:
+        order = self.order
+        while order and self.waiting.get(order[0][4]) != order[0][3]:
+            heapq.heappop(order)
+        if not order:
+            self.rounds.clear()
+        return order[0][4] if order else None
+
+
+class Lock:
+    __slots__ = ("calls", "depths", "executor", "holder")
+
+    def __init__(self) -> None:
+        self.calls: OrderedDict[Call, int] = OrderedDict()
+        """Each with the depth that it had when it joined."""
+        self.depths: Counter[int] | None = None
+        """Those above 0."""
+        self.holder: Call | None = None
+        """The one that is QUEUED or SENT."""
+        self.executor: Address | None = None
+
+    @property
+    def first(self) -> Call:
+        return self.holder or next(iter(self.calls))
+
+
+class Rules:
+    """`deepen` gives a QUEUED or HELD call a greater depth."""
+
+    def __init__(self, table: CallTable, deepen: Callable[[Call, int, float], None]) -> None:
+        self.limits: dict[str, Limit] = {}
+        self.locks: dict[str, Lock] = {}
+        self.waiting: dict[Call, int] = {}
+        """The calls that are held here, each with the size of its arguments."""
+        self.bytes = 0
+        self.new_starts: list[Start] = []
+        """For the disk. Whoever writes them empties the list."""
+        self._table = table
+        self._deepen = deepen
+        self._due_locks: dict[str, None] = {}
+        self._due_limits: dict[Limit, None] = {}
+        self._timers: list[tuple[float, int, Limit]] = []
+        self._serials = itertools.count()
+        self._lingering = Counter[Call]()
+        table.on_ruled = self._on_changed
+
+    @property
+    def due_at(self) -> float:
+        """When `grant` has something to do."""
+        if self._due_locks or self._due_limits:
+            return -math.inf
+        return self._timers[0][0] if self._timers else math.inf
+
+    # --- limits ---
+
+    def check_new(self, name: str, settings: LimitSettings) -> None:
+        """Raises BadMessageError."""
+        if not name or not (settings.concurrency or settings.rate):
+            raise BadMessageError("a limit needs a name, and a concurrency or a rate")
+        if settings.rate and not 0 < settings.window_s < math.inf:
+            raise BadMessageError("a rate needs a window")
+        if name not in self.limits and len(self.limits) >= MAX_LIMITS:
+            raise BadMessageError(f"{MAX_LIMITS} limits exist: use fewer names")
+
+    def set_limit(self, name: str, settings: LimitSettings) -> None:
+        limit = self.limits.setdefault(name, Limit(name, settings))
+        limit.settings = settings
+        self._due_limits[limit] = None
+
+    def limit_named(self, name: str) -> Limit:
+        """Raises NoSuchLimitError."""
+        if (limit := self.limits.get(name)) is None:
+            names = ", ".join(map(repr, heapq.nsmallest(MAX_NAMES_SHOWN, self.limits))) or "none"
+            more = ", ..." * (len(self.limits) > MAX_NAMES_SHOWN)
+            raise NoSuchLimitError(
+                f"no limit {name[:100]!r} exists: create it with client.limit. These exist: {names}{more}"
+            )
+        return limit
+
+    def on_started(self, call: Call, now: float) -> None:
+        """The executor has begun a call's function."""
+        limit = self.limits.get(call.header.limit)
+        if limit is not None and call in limit.unstarted:
+            limit.unstarted.remove(call)
+            self._count(limit, call, call.failures, now)
+            self._due_limits[limit] = None
+
+    def _count(self, limit: Limit, call: Call, failures: int, now: float) -> None:
+        if limit.settings.rate:
+            limit.starts.append(now)
+            self.new_starts.append(Start(limit.name, f"{call.id}/{failures}", now))
+
+    # --- the way of a call ---
+
+    def join(self, call: Call, inputs_of: Callable[[Call], Iterable[Call]], now: float) -> None:
+        """Give a call its place in its lock, unless it has one. Raises BadMessageError if it would wait for
+        ever."""
+        name, depth = call.header.lock, call.header.depth
+        if not name or ((lock := self.locks.get(name)) is not None and call in lock.calls):
+            return
+        if call.inputs:
+            self._check_inputs(call, lock.calls if lock else (), inputs_of)
+        lock = lock or self.locks.setdefault(name, Lock())
+        lock.calls[call] = depth
+        if call.events and call.events[2] == REMAKE:  # later calls of the lock may need its result
+            lock.calls.move_to_end(call, last=False)
+        if depth:
+            lock.depths = lock.depths or Counter()
+            lock.depths[depth] += 1
+            if lock.holder is not None:
+                self._deepen_holders([lock.holder], depth, now)
+            self._due_locks[name] = None
+
+    def _check_inputs(
+        self, call: Call, ahead: Iterable[Call], inputs_of: Callable[[Call], Iterable[Call]]
+    ) -> None:
+        seen, open = {call}, [call]
+        while open and len(seen) < MAX_SEARCHED:
+            for each in inputs_of(open.pop()):
+                if each in seen or each.state == DONE or each in ahead:
+                    continue
+                if each.header.lock == call.header.lock and _is_paused(each) and each.header.is_delayed:
+                    raise BadMessageError(
+                        f"it needs the result of call {each.id}, which would come after it in the lock "
+                        f"{call.header.lock!r}: give it a later time, or another lock"
+                    )
+                seen.add(each)
+                open.append(each)
+
+    def hold(self, call: Call, now: float) -> None:
+        """Let a call wait that has joined, and needs nothing else. Raises NoSuchLimitError."""
+        header = call.header
+        if header.limit:
+            self.limit_named(header.limit)
+        if call.state != HELD or call.detail[0] != RULES:
+            self._table.transition([call], HOLD, now, (RULES,))
+        if call not in self.waiting:
+            self.waiting[call] = len(call.arguments)
+            self.bytes += len(call.arguments)
+        self._go_on(call, now)
+
+    def _go_on(self, call: Call, now: float) -> None:
+        if call.header.lock:
+            self._due_locks[call.header.lock] = None
+        elif call not in self._lingering:
+            self._queue_for_limit(call, now)
+
+    def _queue_for_limit(self, call: Call, now: float) -> None:
+        header, serial = call.header, next(self._serials)
+        limit = self.limits[header.limit]
+        round = limit.rounds[call.turn] = max(limit.round, limit.rounds.get(call.turn, 0) + 1)
+        limit.waiting[call] = serial
+        heapq.heappush(limit.order, (-header.depth, -header.priority, round, serial, call))
+        self._due_limits[limit] = None
+        if header.depth:
+            self._deepen_holders(limit.unstarted, header.depth, now)
+
+    def _deepen_holders(self, holders: Iterable[Call], depth: int, now: float) -> None:
+        for call in [each for each in holders if each.state == QUEUED and each.header.depth < depth]:
+            self._deepen(call, depth, now)
+
+    def grant(self, now: float) -> Iterator[Call]:
+        """Yield the calls that take their locks and limits. The caller releases each one at once."""
+        while self._timers and self._timers[0][0] <= now:
+            limit = heapq.heappop(self._timers)[2]
+            self._due_limits[limit], limit.wakes_at = None, math.inf
+        while self._due_locks or self._due_limits:
+            names, self._due_locks = self._due_locks, {}
+            for name in names:
+                if (call := self._next_of(name, now)) is not None:
+                    yield self._take(call)
+            limits, self._due_limits = self._due_limits, {}
+            for limit in limits:
+                yield from self._fill(limit, now)
+
+    def _next_of(self, name: str, now: float) -> Call | None:
+        """Return a lock's next call, unless it has to wait for its limit, too."""
+        lock = self.locks.get(name)
+        if lock is None or lock.holder is not None or (call := lock.first) not in self.waiting:
+            return None
+        is_deeper = bool(lock.depths) and (depth := max(lock.depths or ())) > call.header.depth
+        if is_deeper:
+            self._deepen(call, depth, now)
+        if not call.header.limit:
+            return call
+        if is_deeper or call not in self.limits[call.header.limit].waiting:
+            self._queue_for_limit(call, now)
+        return None
+
+    def _fill(self, limit: Limit, now: float) -> Iterator[Call]:
+        while (call := limit.first()) is not None and limit.room(now) > 0:
+            limit.round = max(limit.round, limit.order[0][2])
+            del limit.waiting[call]
+            lock = self.locks.get(call.header.lock)
+            if lock is None or (lock.holder is None and lock.first is call):  # else one is made again
+                yield self._take(call)
+        if (
+            call is not None
+            and limit.starts
+            and (at := limit.starts[0] + limit.settings.window_s) < limit.wakes_at
+        ):
+            limit.wakes_at = at
+            heapq.heappush(self._timers, (at, next(self._serials), limit))
+
+    def _take(self, call: Call) -> Call:
+        self.bytes -= self.waiting.pop(call, 0)
+        if (lock := self.locks.get(call.header.lock)) is not None:
+            lock.holder = call
+        if (limit := self.limits.get(call.header.limit)) is not None:
+            limit.holders[call] = None
+            limit.unstarted.add(call)
+        return call
+
+    def linger(self, call: Call) -> None:
+        """Let a call keep its lock and its slot until `stop_lingering`, whatever its state."""
+        if call.header.is_ruled:
+            self._lingering[call] += 1
+
+    def stop_lingering(self, call: Call, now: float) -> None:
+        if (count := self._lingering.pop(call, 0)) != 1:
+            self._lingering.update([call] * (count - 1))
+            return
+        if call not in self.waiting:
+            self._on_changed([call], now)
+        else:  # for its next attempt
+            self._let_go(call, now)
+            self._go_on(call, now)
+
+    def _on_changed(self, calls: Sequence[Call], now: float) -> None:
+        """Follow the transitions of calls. This makes none itself."""
+        for call in calls:
+            lock, is_open = self.locks.get(call.header.lock), call.state in (HELD, QUEUED, SENT)
+            if call.state != HELD or call.detail[0] != RULES:
+                self.bytes -= self.waiting.pop(call, 0)
+                if (limit := self.limits.get(call.header.limit)) is not None:
+                    limit.waiting.pop(call, None)
+            if call.state == SENT and lock is not None:
+                lock.executor = call.detail[0][0]
+            if _is_active(call) or call in self._lingering:
+                continue
+            self._let_go(call, now)
+            if not is_open and lock is not None and call in lock.calls:
+                self._leave(call, lock)
+
+    def _let_go(self, call: Call, now: float) -> None:
+        header = call.header
+        if (lock := self.locks.get(header.lock)) is not None and lock.holder is call:
+            lock.holder, self._due_locks[header.lock] = None, None
+        if (limit := self.limits.get(header.limit)) is not None and call in limit.holders:
+            del limit.holders[call]
+            if call in limit.unstarted:
+                limit.unstarted.remove(call)
+                if _may_have_started(call):  # its executor is gone, and has not said so
+                    self._count(limit, call, call.failures - (call.events[2] == RETRY), now)
+            self._due_limits[limit] = None
+
+    def _leave(self, call: Call, lock: Lock) -> None:
+        if (depth := lock.calls.pop(call)) and lock.depths:
+            lock.depths -= Counter({depth: 1})
+        if lock.calls:
+            self._due_locks[call.header.lock] = None
+        else:
+            del self.locks[call.header.lock]
+
+    # --- after a restart ---
+
+    def restore(self, starts: Iterable[Start], due_at: Callable[[Call], float], now: float) -> None:
+        """Give all calls of the table their places, before any is granted.
+
+        `starts` are those on the disk, which may lack the latest. `due_at` says when a call has joined.
+        """
+        calls = [call for call in self._table.calls.values() if call.header.is_ruled]
+        known = {start.attempt: start for start in starts}
+        for call in calls:
+            has_ended = call.state == DONE or (call.events and call.events[2] == RETRY)
+            if call.header.limit and has_ended and call.state != QUEUED:
+                attempt = f"{call.id}/{call.failures - (call.state != DONE)}"
+                known.setdefault(attempt, Start(call.header.limit, attempt, call.events[1]))
+        for start in sorted(known.values(), key=lambda start: start.at):
+            if (limit := self.limits.get(start.limit)) is not None and limit.settings.rate:
+                limit.starts.append(min(start.at, now))
+        self.locks.clear()
+        for call in sorted(
+            calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
+        ):
+            if call.state != DONE and (call.failures or not _is_paused(call) or due_at(call) <= now):
+                self.join(call, lambda call: (), now)
+            if _has_begun(call):
+                self._take(call)
+                self._due_locks[call.header.lock] = None
+                if (limit := self.limits.get(call.header.limit)) and f"{call.id}/{call.failures}" in known:
+                    limit.unstarted.discard(call)
+        self._due_locks.update(dict.fromkeys(self.locks))
+
+    # --- for others ---
+
+    def executor_of(self, call: Call) -> Address | None:
+        """Return the executor that has run the last call of this one's lock."""
+        lock = self.locks.get(call.header.lock)
+        return None if lock is None else lock.executor
+
+    def waits_for(self, call: Call, now: float) -> str:
+        header = call.header
+        if (lock := self.locks.get(header.lock)) is not None and lock.first is not call:
+            return f"the lock {header.lock!r}: call {lock.first.id} is first of its {len(lock.calls)} calls"
+        if (limit := self.limits.get(header.limit)) is None or call in self._lingering:
+            return "the end of its last attempt"
+        return f"the limit {limit.name!r}: {describe(limit, now)}; {len(limit.waiting)} calls wait for it"
+
+
+def describe(limit: Limit, now: float) -> str:
+    limit.room(now)
+    concurrency, rate, window_s = limit.settings
+    parts = [f"{len(limit.holders)} of {concurrency} at once"] * bool(concurrency)
+    parts += [f"{len(limit.starts) + len(limit.unstarted)} of {rate} in {window_s:g} s"] * bool(rate)
+    return ", ".join(parts)
+
+
+def _is_paused(call: Call) -> bool:
+    return call.state == HELD and call.detail[0] == PAUSE
+
+
+def _is_active(call: Call) -> bool:
+    return call.state == QUEUED or _has_begun(call)
+
+
+def _has_begun(call: Call) -> bool:
+    return call.state == SENT or (call.state == HELD and call.detail[0] == STEPS)
+
+
+def _may_have_started(call: Call) -> bool:
+    """Return whether a call that has lost its slot was at an executor, and has not come back unstarted."""
+    events = [event for _, event, _ in itertools.islice(call.history(), 2)]
+    return len(events) < 2 or (events[0] != HOLD and events[1] not in ("release", "return"))
