@@ -9,4 +9,10 @@ from typing import Any
 _url = os.environ["REDIS_URL"]
 app: Any = importlib.import_module("celery").Celery("jobs", broker=_url, backend=_url)
 app.conf.update(task_acks_late=True, broker_pool_limit=32)
-echo: Any = app.task(name="echo")(lambda x: x)
+
+
+def _echo(x: int) -> int:
+    return x
+
+
+echo: Any = app.task(name="echo")(_echo)
