@@ -216,7 +216,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
         Raises:
             RefusedError: The job was not accepted, for instance because the disk or the queue is full.
-            NotRunningError: There is no group to connect to.
+            NotRunningError: The group is down. It does not have the job.
             TimedOutError: The group has not answered. It may have the job: with the option `key`, you can
                 safely try again.
 

@@ -39,12 +39,14 @@ from ray_sched.errors import (
     NotRunningError,
     QueueFullError,
     RefusedError,
+    TimedOutError,
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
@@ -327,15 +329,23 @@ class Session:
             )
 
     def check_function(self, name: str, register: Callable[[], object] | None) -> None:
-        """Register a function again if the group was started anew without it. Raises FunctionNotFoundError.
+        """Register a function again if the group was started anew without it.
 
-        Other calls find that out from their results, but nobody may ever read that of a job.
+        Other calls find that out from their results, but nobody may ever read that of a job. Raises
+        FunctionNotFoundError, NotRunningError.
         """
         now = time.monotonic()
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
         if now < self._found_at.get(name, -RESTART_S) + RESTART_S or is_in_callback:
             return
-        if not self._kvs.existing([FUNCTIONS + name]):
+        try:
+            exists = self._kvs.existing([FUNCTIONS + name])
+        except TimedOutError as error:
+            raise NotRunningError(
+                f"the group on {self._host} does not answer, so no job of {title(name)!r} was made: is it "
+                "running (`ray-sched up`)?"
+            ) from error
+        if not exists:
             if (register := register or self.calls.renewals.by_name.get(name)) is None:
                 raise not_registered(name)
             self.calls.renewals.begin(now)

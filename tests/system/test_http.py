@@ -157,8 +157,7 @@ def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client
 
 def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     path = f"/calls/{http.post('/functions/wait?wait=false', json=[60]).json()['id']}"
-    while http.get(path).json()["state"] == "waiting":
-        time.sleep(0.05)
+    eventually(lambda: http.get(f"/api{path}").json()["arguments"], "an executor has read its arguments")
     assert http.delete(path).json()["state"] == "cancelled"
     for state in events(http, f"{path}/events"):
         last = state["state"]
