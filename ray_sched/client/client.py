@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.aliases import aliases_in
@@ -19,11 +19,10 @@ from ray_sched.client.future import Future
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
-from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import Continuation, check_consistency, check_replicas
-from ray_sched.client.session import not_registered
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
+from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
 
 _WITHOUT_OBJECTS: Final = frozenset((FunctionType, type, str, RemoteFunction, RemoteDag))
 """Other callables, such as methods and partial functions, are pickled with objects."""
@@ -66,35 +64,7 @@ class OwnGroup(Protocol):
     def stop(self) -> None: ...
 
 
-class _AnyResult:
-    """Only generic functions can return this. Type checkers would take them for async functions."""
-
-
-class _Decorator(Protocol):
-    """What `Client.function` returns without a function."""
-
-    @overload
-    def __call__(self, function: Callable[..., _AnyResult], /) -> RemoteFunction[..., Any]: ...
-
-    @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> RemoteFunction[P, R]: ...
-
-    @overload
-    def __call__(
-        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], /
-    ) -> RemoteFunction[P, list[R]]: ...
-
-    @overload
-    def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
-
-
-class _FunctionOptions(TypedDict, total=False):
-    name: str | None
-    executor: str | None
-    consistency: str
-
-
-class Client(Jobs, concurrent.futures.Executor):
+class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
     """Runs functions and DAGs on a cluster. `ray_sched.connect` returns it.
 
     It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`
@@ -148,81 +118,6 @@ class Client(Jobs, concurrent.futures.Executor):
         return self._reopen, (self._host, self._timeout_s)
 
     # --- functions ---
-
-    @overload
-    def function(
-        self, function: Callable[..., _AnyResult], **options: Unpack[_FunctionOptions]
-    ) -> RemoteFunction[..., Any]: ...
-
-    @overload
-    def function(
-        self, function: Callable[P, Coroutine[Any, Any, R]], **options: Unpack[_FunctionOptions]
-    ) -> RemoteFunction[P, R]: ...
-
-    @overload
-    def function(
-        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], **options: Unpack[_FunctionOptions]
-    ) -> RemoteFunction[P, builtins.list[R]]: ...
-
-    @overload
-    def function(
-        self, function: Callable[P, R], **options: Unpack[_FunctionOptions]
-    ) -> RemoteFunction[P, R]: ...
-
-    @overload
-    def function(self, function: str, **options: Unpack[_FunctionOptions]) -> RemoteFunction[..., Any]: ...
-
-    @overload
-    def function(self, **options: Unpack[_FunctionOptions]) -> _Decorator: ...
-
-    def function(
-        self,
-        function: Any = None,
-        *,
-        name: str | None = None,
-        executor: str | None = None,
-        consistency: str = "normal",
-    ) -> Any:
-        """Return a remote function: calling it runs the function on an executor. Also a decorator.
-
-        Args:
-            function: A Python function, or the name of a registered one.
-            name: Register the function under this name, so that other programs can call it. It replaces the
-                function of that name. Without a name, it belongs to this program.
-            executor: The [kind of executor](kinds.md) that runs it, such as "gpu".
-            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
-
-        Raises:
-            FunctionNotFoundError: No function of that name is registered.
-            BadMessageError: The object is not a function, or cannot be pickled.
-
-        Example:
-            ```python
-            @client.function
-            def square(x: int) -> int:
-                return x * x
-
-
-            assert square(3).result() == 9
-            ```
-        """
-        check_consistency(consistency)
-        if function is None:
-            return lambda decorated: self.function(
-                decorated, name=name, executor=executor, consistency=consistency
-            )
-        if isinstance(function, RemoteFunction) and function.is_plain:
-            function, executor = function.function, executor or function.executor
-        options = DEFAULTS if executor is None else Options(executor=executor)
-        if isinstance(function, str):
-            check_name("a function", function)
-            if function not in self.list(function):
-                raise not_registered(function)
-            return RemoteFunction(self, function, consistency, options=options)
-        registration = Registration(self, function, name, plain, kind=executor or "")
-        if name is not None:
-            registration.register()
-        return RemoteFunction(self, registration, consistency, options=options)
 
     @overload  # type: ignore[override]
     def submit(

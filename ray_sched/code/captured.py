@@ -29,6 +29,7 @@ import cloudpickle
 
 from ray_sched import pickling
 from ray_sched.code.byte_code import Path, uses_of
+from ray_sched.code.served import Served
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.own_modules import is_own
@@ -129,6 +130,9 @@ class Captured:
             self._left += value
         elif issubclass(kind, ModuleType):
             self._read_from(value, _WHOLE)
+        elif kind is Served:
+            self.may_keep_state |= value.setup is not None
+            self._left += value.__wrapped__, value.setup
         elif is_imported(value):
             pass
         elif kind is FunctionType:
@@ -297,7 +301,7 @@ def parts_of(function: FunctionType) -> dict[str, Any]:
 
 def is_code(value: Any) -> bool:
     """Return whether a value is a function, a class or a module."""
-    return issubclass(type(value), (FunctionType, type, ModuleType, HasFunction, CACHED))
+    return issubclass(type(value), (FunctionType, type, ModuleType, HasFunction, CACHED, Served))
 
 
 def is_imported(value: Any) -> bool:

@@ -14,6 +14,7 @@ from ray_sched import pickling
 from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.captured import Captured
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
+from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError, OtherPythonError
@@ -123,11 +124,13 @@ def check_callable(function: Any, name: str) -> None:
 
 
 def is_async(function: Any) -> bool:
+    if isinstance(function, Served):  # it runs a batch to its end
+        return not function.settings.batch_size and is_async(function.__wrapped__)
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def is_generator(function: Any) -> bool:
-    return inspect.isgeneratorfunction(function)
+    return inspect.isgeneratorfunction(function.__wrapped__ if isinstance(function, Served) else function)
 
 
 def _with_code(body: Any, name: str) -> bytes:

@@ -7,8 +7,10 @@ import json
 import math
 import types
 import typing
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Sequence
 from typing import Any, Final
+
+from ray_sched.code.served import Served
 
 SIGNATURES: Final = "ray_sched/signatures/"
 """The beginning of the keys under which the key-value store has signatures, before a function's name."""
@@ -40,6 +42,9 @@ def signature_of(function: Any) -> str:
     signature = _signature(function)
     if signature is None:
         return ""
+    if isinstance(function, Served):
+        signature = _of_one_item(signature) if function.settings.batch_size else signature
+        function = function.__wrapped__
     parameters = list(signature.parameters.values())
     if left_out and parameters and parameters[0].kind != inspect.Parameter.VAR_POSITIONAL:
         parameters = parameters[left_out:]
@@ -61,6 +66,25 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
         except Exception:
             continue
     return None
+
+
+def _of_one_item(signature: inspect.Signature) -> inspect.Signature:
+    """Return how the callers of a batch function call it."""
+    parameters = [
+        each.replace(annotation=_item_of(each.annotation)) for each in signature.parameters.values()
+    ]
+    return signature.replace(parameters=parameters, return_annotation=_item_of(signature.return_annotation))
+
+
+def _item_of(annotation: Any) -> Any:
+    """Return the type of a list's items, without the exceptions that stand for failed ones."""
+    if typing.get_origin(annotation) not in (list, Sequence) or not typing.get_args(annotation):
+        return inspect.Parameter.empty
+    item = typing.get_args(annotation)[0]
+    if typing.get_origin(item) not in (typing.Union, types.UnionType):
+        return item
+    results = [each for each in typing.get_args(item) if BaseException not in getattr(each, "__mro__", ())]
+    return typing.Union[tuple(results)] if results else item  # noqa: UP007  # their number varies
 
 
 def _described(parameter: inspect.Parameter) -> dict[str, Any]:

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import random
 import threading
@@ -27,6 +28,7 @@ from ray_sched.cluster.messages import PinResult
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.core.catalog.dag_plans import Limits
+from ray_sched.core.catalog.function_settings import NO_SETTINGS, checked
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     GENERATED_MARK,
@@ -71,7 +73,7 @@ class Catalog:
         """The Ingress may have missed an update."""
         self._lock = threading.Lock()
         self._kinds = tuple(config.kinds)
-        self._kinds_lock = threading.Lock()
+        self._settings_lock = threading.Lock()
         self._registry = Registry(
             Limits(
                 functions=config.scheduler.max_functions, dags=config.scheduler.max_dags, kinds=self._kinds
@@ -99,6 +101,7 @@ class Catalog:
             return
         if function.kind and function.kind not in self._kinds:
             raise BadMessageError(kinds.unknown(function.kind, self._kinds))
+        settings = checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
         with self._lock:
             self._registry.check_room_for_function(function.name)
         if key := stored_key(function.body):  # the client has uploaded it, because it is large
@@ -107,16 +110,27 @@ class Catalog:
         self._add_functions([function.name])
         with self._lock:
             self._updates.set_function(function.name, time.time_ns() // 1000)
-        if function.kind != self._updates.kinds.get(function.name, ""):
+        before = self._updates.settings.get(function.name, NO_SETTINGS)
+        if settings.replicas:  # the same code is not loaded again
+            digest = hashlib.sha256(function.body).hexdigest()[:16]
+            version = max(time.time_ns() // 1000, before.version + 1)
+            settings = settings._replace(
+                digest=digest, version=before.version if digest == before.digest else version
+            )
+        if has_other_kind := function.kind != self._updates.kinds.get(function.name, ""):
             self._store.set_kind(function.name, function.kind)
-            self._read_kinds()
+        if settings != before:
+            self._store.set_settings(function.name, settings)
+        if has_other_kind or settings != before:
+            self._read_settings()
             self._publish()
         self._note(function.name, "function {} is registered")
 
-    def _read_kinds(self) -> None:
-        with self._kinds_lock:  # so that an older answer does not replace a newer one
-            if (found := self._store.kinds()) != self._updates.kinds:
-                self._updates.kinds, self._is_behind = found, True
+    def _read_settings(self) -> None:
+        with self._settings_lock:  # so that an older answer does not replace a newer one
+            found, updates = (self._store.kinds(), self._store.settings()), self._updates
+            if found != (updates.kinds, updates.settings):
+                (updates.kinds, updates.settings), self._is_behind = found, True
 
     def create_dag(self, dag: cb.Dag, num_replicas: int = 0, replace: bool = False) -> None:
         """Create a DAG, as described at the top of this file. 0 replicas mean the configured number.
@@ -250,7 +264,7 @@ class Catalog:
     def load(self) -> None:
         """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
         self._add_functions(self._store.functions())
-        self._read_kinds()
+        self._read_settings()
         if loaded := self._load_dags(self._store.read_dag_index()):
             log.info("dags=%d were read back from the key-value store", loaded)
         self.is_loaded.set()
@@ -288,7 +302,7 @@ class Catalog:
         with self._lock:
             dags = {**self._registry.dags()}
         try:
-            self._read_kinds()  # other schedulers may have changed them
+            self._read_settings()  # other schedulers may have changed them
             self._store.retry_erasing()
             for name in self._store.erased_dags(dags):
                 self._remove_erased_dag(name, dags[name])

@@ -19,6 +19,13 @@ from typing import Final
 
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
+from ray_sched.core.catalog.function_settings import (
+    NO_SETTINGS,
+    SETTINGS,
+    FunctionSettings,
+    from_stored,
+    to_stored,
+)
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
@@ -105,6 +112,21 @@ class CatalogStore:
         with self._index_lock:
             entries = [f"{each} {name}" for name, each in (self.kinds() | {function: kind}).items() if each]
             self._kvs.put_bytes(KINDS, shared_pb2.StringSet(keys=entries).SerializeToString())
+
+    def settings(self) -> dict[str, FunctionSettings]:
+        """Return the settings of the functions with batches or `setup`."""
+        try:
+            return from_stored(self._kvs.get_bytes(SETTINGS))
+        except (BadMessageError, LatticeMismatchError) as error:
+            log.error("key=%s holds no settings of functions: register them again (%s)", SETTINGS, error)
+            return {}
+
+    def set_settings(self, function: str, settings: FunctionSettings) -> None:
+        with self._index_lock:
+            entries = (self.settings() | {function: settings}).items()
+            self._kvs.put_bytes(
+                SETTINGS, to_stored({name: each for name, each in entries if each != NO_SETTINGS})
+            )
 
     def _next_version(self, key: str) -> int:
         """Like original programs, start with 1. A higher version replaces the stored one."""

@@ -50,6 +50,7 @@ from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import DEPARTED_KEPT, ExecutorTable
+from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
@@ -134,7 +135,7 @@ class PolicyActor:
             self._batch = (sender, number)
             for event in events:
                 self._on_event(event, now)
-            if any(isinstance(event, CallsWaiting) for event in events):
+            if any(isinstance(event, (CallsWaiting, ReplicasWanted)) for event in events):
                 self._report_demand()
 
     @ray.method(concurrency_group="pins")
@@ -316,6 +317,8 @@ class PolicyActor:
                     self._table.book(known)
             case CallsWaiting(needed):
                 self._needed_by_calls = needed
+            case ReplicasWanted():
+                self._carry_out(self._pinning.want(event, now))
             case SendsBlocked(address):
                 self._table.suspect(address)
             case SendsResumed(address):
@@ -325,13 +328,14 @@ class PolicyActor:
         sends: list[Send] = []
         for effect in effects:
             match effect:
-                case SendPin((ip, tid), function, batching, request):
+                case SendPin((ip, tid), function, batching, request, has_setup):
                     self._pin_log.add((ip, tid), function)
                     message = internal_pb2.PinFunction(
                         name=function,
                         response_address=self._config.address,
                         batching=batching,
                         request=request,
+                        has_setup=has_setup,
                     )
                     sends.append((ip, tid, "pin", message.SerializeToString()))
                 case SendUnpin((ip, tid), function):

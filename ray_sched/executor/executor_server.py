@@ -106,9 +106,9 @@ class ExecutorServer:
             "doing": [
                 {
                     "function": function.function,
-                    "id": function.requests[0].id,
-                    "arguments": function.requests[0].shown,
-                    "program": program_of(function.requests[0].id),
+                    "id": (id := function.requests[0].id if function.requests else ""),
+                    "arguments": function.requests[0].shown if function.requests else "",
+                    "program": program_of(id),
                     "seconds": round(now - function.began, 3),
                     "waits_for_a_call": function.waiting_threads > 0,
                 }

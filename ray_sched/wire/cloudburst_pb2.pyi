@@ -78,20 +78,26 @@ STREAM: Cancel
 NOT_YET: Cancel
 
 class Function(_message.Message):
-    __slots__ = ("name", "body", "expires", "signature", "program", "kind")
+    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
+    BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
+    BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     name: str
     body: bytes
     expires: bool
     signature: str
     program: str
     kind: str
-    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    batch_size: int
+    batch_wait_s: float
+    replicas: int
+    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class RemoteError(_message.Message):
     __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name")

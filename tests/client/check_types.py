@@ -79,3 +79,32 @@ async def check_generators(client: ray_sched.Client) -> None:
     assert_type(client.submit(fetch, "url").result(), bytes)
     assert_type(list(client.map(fetch, ["url"])), list[bytes])
     tokens.stream(1)  # type: ignore[arg-type]  # pyright: ignore
+
+
+def check_batches(client: ray_sched.Client) -> None:
+    @client.function(batch_size=32)
+    def embed(texts: list[str]) -> list[list[float]]:
+        return [[0.0] for _ in texts]
+
+    @client.function(batch_size=8, batch_wait_s=0.1, setup=print, replicas=2)
+    async def parse(texts: list[str]) -> list[int]:
+        return [*map(int, texts)]
+
+    @client.function(batch_size=8)
+    def repeat(texts: list[str], times: list[int]) -> list[str]:
+        return texts
+
+    @client.function(setup=print)
+    def predict(text: str) -> str:
+        return text
+
+    def sizes(texts: list[str]) -> list[int]:
+        return [*map(len, texts)]
+
+    assert_type(embed("one text").result(), list[float])
+    assert_type(list(client.map(embed, ["a", "b"])), list[list[float]])
+    assert_type(parse("1").result(), int)
+    assert_type(repeat("a", times=2).result(), str)
+    assert_type(predict(text="a").result(), str)
+    assert_type(client.function(sizes, batch_size=2)("a").result(), int)
+    embed(["one text"])  # type: ignore[arg-type]  # pyright: ignore

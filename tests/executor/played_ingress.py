@@ -62,6 +62,18 @@ class PlayedIngress:
             self.push(run, message_types.RUN, tid)
         return numbers
 
+    def batch(self, calls: Sequence[tuple[pb.CallHeader, Message]], pin: str = "") -> list[int]:
+        """Send calls as one batch."""
+        with self._changed:
+            numbers = [self.skip() for _ in calls]
+            run = pb.Run(
+                session=self.sessions[0], first=numbers[0], ids=[f"id-{number}" for number in numbers],
+                pin=pin, headers=[header.SerializeToString() for header, _ in calls],
+                arguments=[arguments.SerializeToString() for _, arguments in calls],
+            )  # fmt: skip
+            self.push(run, message_types.RUN)
+        return numbers
+
     def skip(self, tid: int = 0) -> int:
         """Return the number of a run that gets lost on its way."""
         with self._changed:

@@ -26,7 +26,10 @@ from ray_sched.code import sources
 from ray_sched.code.captured import Captured, is_code
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
+from ray_sched.code.served import Served
+from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
 
@@ -74,6 +77,12 @@ class Registration:
         """`wrap` makes the function that executors run. `captured` is what it refers to, if that is known.
         `kind` is the kind of executor for other programs' calls."""
         check_callable(function, public_name or qualified_name(function))
+        self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
+        if self._settings != NO_SETTINGS and client.is_original:
+            raise BadMessageError(
+                f"function {public_name or qualified_name(function)!r}: an original scheduler knows neither "
+                "batch_size nor setup; use DagFunction(batching=True), or a class with a `run` method"
+            )
         self._client = client
         self.function = function
         self._public_name = public_name
@@ -126,9 +135,7 @@ class Registration:
         with self._lock:
             title = self._public_name or qualified_name(self.function)
             if self._is_pickling:  # pickling the function asks for its own name
-                self._recursive_name = (
-                    self._recursive_name or f"{title}{GENERATED_MARK}{uuid.uuid4().hex[:12]}"
-                )
+                self._recursive_name = self._recursive_name or self._generated(title, uuid.uuid4().hex)
                 return self._public_name or self._recursive_name
             if self._message is None or not self._is_current():
                 self._message = self._build(title)
@@ -171,17 +178,24 @@ class Registration:
         finally:
             self._is_pickling = False
         message.kind, self._large = self._kind, large or []
+        message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         body = message.body
         is_small = is_private and self._client.has_only_ours and len(body) < BATCH_BYTES and not large
+        is_small &= self._settings == NO_SETTINGS
         self._calls_with_body, self._renew_at = (
             CALLS_WITH_BODY if is_small and not self._recursive_name else 0,
             0.0,
         )
         if is_private:
-            digest = hashlib.sha256(body).hexdigest()[:12]
-            message.name = self._recursive_name or f"{title}{GENERATED_MARK}{digest}"
+            message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
         return message
+
+    def _generated(self, title: str, digest: str) -> str:
+        name = f"{title}{GENERATED_MARK}{digest[:12]}"
+        if self._settings == NO_SETTINGS:
+            return name
+        return private_name(name, self._settings._replace(program=self._client.calls.program))
 
 
 class LatestFunctions:

@@ -3,7 +3,7 @@
 Calls wait in `queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one header
 that follow each other go together, as many as fit. A DAG whose functions only original executors hold goes to
 these at once. A call whose attempt has failed here stays with our executors: after an original one its client
-would count the attempts anew.
+would count the attempts anew. For functions with batches or `setup` see `placement/function_queues.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.inputs import Inputs
-from ray_sched.core.calls.queue import CallQueue, WaitingCalls
+from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.steps import DagRun
 from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
@@ -28,6 +28,7 @@ from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.original_executors import (
     check_arguments,
@@ -80,8 +81,6 @@ class Dispatcher:
         self.waiting = WaitingCalls()
         self.arrivals = Arrivals()
         self.plans: dict[str, Plan] = {}
-        self.function_kinds: Mapping[str, str] = {}
-        """The kinds of executors with which functions were registered."""
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.to_add = ToAdd()
@@ -97,6 +96,9 @@ class Dispatcher:
         self._policy = policy
         self._rng = rng
         self._choice = Choice(executors, policy, rng)
+        self.functions = FunctionQueues(
+            config, self.waiting, executors, self._choice, self._bytes_of, self._is_short
+        )
         self._known_kinds = tuple(config.kinds)
         self._reserves = {kind: Reserve(executors, kind) for kind in self._known_kinds}
         self._refuses_when_overloaded = config.policy.overload == "refuse"
@@ -112,6 +114,7 @@ class Dispatcher:
         kind = plan.kinds[0] if plan else self._kind_of(header)
         pools = self._executors.room[kind], self._executors.free[kind]
         is_first = all(queue.deepest < 0 for queue in self.waiting.lanes[kind])
+        is_first &= not any(key.function == header.name for key in self.waiting.by_function)
         return is_first and any(pool.available.items for pool in pools)
 
     def place(
@@ -140,7 +143,7 @@ class Dispatcher:
             )
             if not (is_for_ours or call.needs_ours) and self._hand_over_dag(plan, call, now):
                 return
-            if not plan.is_chain:
+            if not plan.is_chain or any(map(self.functions.has_settings, plan.names)):
                 for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
                     if not self._executors.reporting[kind] and not self._may_come(kind, now):
                         raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
@@ -153,6 +156,10 @@ class Dispatcher:
                 raise BadMessageError(kinds.unknown(kind, self._known_kinds))
             lane = self.waiting.lanes[kind]
             queue = lane.ours if header.is_step or call.needs_ours else lane.any
+            if (own := self.functions.queue_for(call, kind, now)) is not None:
+                queue = own
+                if is_new and not self._executors.reporting[kind] and not self._may_come(kind, now):
+                    self._check_no_original(header.name, self._executors.for_one_shots(kind))
             may_refuse = (
                 is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
             )
@@ -160,7 +167,7 @@ class Dispatcher:
                 self._check_may_wait(header.name, kind, now)
         if not header.depth and (reserve := self._reserves.get(queue.kind)) is not None:
             reserve.note(call.turn, run_us, now)
-        if call.inputs and not header.depth:
+        if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         self.waiting.add(queue, calls, first)
 
@@ -168,7 +175,10 @@ class Dispatcher:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
         for reserve in self._reserves.values():
             reserve.age(now)
-        for queue in self.waiting.queues:
+        yield from self.functions.take_hopeless()
+        queues = self.waiting.queues
+        self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
+        for queue in queues:
             to_add = self.to_add[queue.kind]
             if queue.deepest < 0 or self._can_run(queue) or not to_add:
                 self._no_executor_since.pop(queue, None)
@@ -187,7 +197,7 @@ class Dispatcher:
                 )
 
     def _kind_of(self, header: Header) -> str:
-        return header.kind or self.function_kinds.get(header.name, kinds.CPU)
+        return header.kind or self.functions.replicas.kinds.get(header.name, kinds.CPU)
 
     def _plan(self, name: str) -> Plan:
         plan = self.plans.get(name)
@@ -206,6 +216,16 @@ class Dispatcher:
         """Return whether executors start by themselves, or have all ended a short time ago: they usually
         restart."""
         return not self.to_add[kind] or now - self._executors.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
+
+    def _check_no_original(self, function: str, executors: Sequence[Executor]) -> None:
+        """Raise BadMessageError if a function with batches or `setup` would have to run on original
+        executors."""
+        is_for_originals = executors and all(each.reported and not each.takes_runs for each in executors)
+        if is_for_originals and self.functions.has_settings(function):
+            raise BadMessageError(
+                f"{function!r} has batch_size or setup, which original executors do not know: add an "
+                "executor of ray_sched"
+            )
 
     def _check_may_wait(self, name: str, kind: str, now: float) -> None:
         """Raise NoResourcesError if no known executor could run a function, or if the policy's limits leave
@@ -233,12 +253,17 @@ class Dispatcher:
         for _ in range(MAX_RUNS_AT_ONCE):
             found: tuple[CallQueue, Call, Executor | None] | None
             found = self._near_data.next(now) if waiting.near else None
-            if not waiting.count or (found := found or self._next_with_room()) is None:
+            if not waiting.count:
+                return False
+            found = found or self._next_with_room()
+            if waiting.by_function and self._send_of_function(found and found[1], now):
+                continue
+            if found is None:
                 return False
             queue, call, executor = found
             try:
                 if not self._send(queue, call, executor, now):
-                    return False
+                    return bool(waiting.by_function) and self._send_of_function(None, now)
             except RaySchedError as error:
                 waiting.remove(call)
                 self._owner.on_unsendable(call, error, now)
@@ -317,6 +342,26 @@ class Dispatcher:
         self._choice.set_last(header.name, executor)
         return True
 
+    def _send_of_function(self, other: Call | None, now: float) -> bool:
+        """Send calls of a function with batches or `setup`, unless it is the turn of the `other` call."""
+        if (taken := self.functions.take(other, now)) is None:
+            return False
+        calls, executor, name = taken.calls, taken.executor, taken.calls[0].header.name
+        self._send_runs(calls, (name,), executor, now, taken.pin, taken.is_batch)
+        self._executors.add_runs(executor, self._executors.usual_us(name), len(calls), now, taken.is_batch)
+        executor.client = calls[0].turn
+        self._choice.set_last(name, executor)
+        return True
+
+    def _bytes_of(self, call: Call) -> int:
+        if not call.header.is_step:
+            return len(call.arguments) + call.input_bytes
+        run = self._owner.dag_run_of(call)
+        return len(run.arguments_of(call)) + run.call.input_bytes
+
+    def _is_short(self, call: Call, kind: str) -> bool:
+        return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
+
     def _reserved_for(self, call: Call, kind: str, run_us: int, now: float) -> Executor | None:
         reserve = self._reserves.get(kind)
         if reserve is None or call.header.depth or not reserve.is_light(call.turn, run_us):
@@ -336,25 +381,37 @@ class Dispatcher:
         return Request(function, [key for each in given for key in references_of(each.values)])
 
     def _send_runs(
-        self, calls: list[Call], functions: tuple[str, ...], executor: Executor, now: float
-    ) -> None:
+        self, calls: list[Call], functions: tuple[str, ...], executor: Executor, now: float,
+        pin: str = "", is_batch: bool = False,
+    ) -> None:  # fmt: skip
+        """The calls have one header, unless they are a batch."""
         header, session = calls[0].header, self._sessions.by_address[executor.address]
-        if header.is_step:
-            runs = [*map(self._owner.dag_run_of, calls)]
-            ids, arguments = [run.call.id for run in runs], [*map(DagRun.arguments_of, runs, calls)]
+        if header.is_step or is_batch:
+            runs = [self._owner.dag_run_of(call) if call.header.is_step else None for call in calls]
+            wholes = [run.call if run else call for run, call in zip(runs, calls, strict=True)]
+            arguments = [
+                run.arguments_of(c) if run else c.arguments for run, c in zip(runs, calls, strict=True)
+            ]
         else:
-            ids, arguments = [call.id for call in calls], [call.arguments for call in calls]
+            wholes, arguments = calls, [call.arguments for call in calls]
         if self._inputs.of:
-            wholes = [run.call for run in runs] if header.is_step else calls
             arguments = [
                 own + self._inputs.serialized(whole, executor.ip, now) if whole.inputs else own
                 for own, whole in zip(arguments, wholes, strict=True)
             ]
-        constant = _run_fields(header, functions, tuple([self.codes.get(name, 0) for name in functions]))
-        numbers = self._sessions.send(session, calls, constant, pb.Run(ids=ids, arguments=arguments))
+        codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
+        message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
+        if is_batch:
+            message.headers.extend([call.header.raw for call in calls])
+        constant = _run_fields(None if is_batch else header, functions, codes, pin)
+        numbers = self._sessions.send(session, calls, constant, message)
         detail = (executor.address,), session.id, (self._executors.room[executor.kind].sizes,)
         self._table.transition(calls, SEND, now, detail, numbers)
-        self._count(header, functions, [executor] * len(functions), len(calls), now)
+        if is_batch:
+            for call in calls:
+                self._count(call.header, functions, [executor], 1, now)
+        else:
+            self._count(header, functions, [executor] * len(functions), len(calls), now)
 
     def _count(
         self, header: Header, functions: tuple[str, ...], picked: Sequence[Executor], calls: int, now: float
@@ -394,6 +451,8 @@ class Dispatcher:
                 return False
             name = plan.names[len(picked)]
             raise NoResourcesError(f"no executor can take {name!r} of DAG {plan.name!r} now: try again")
+        for name, executor in zip(plan.names, picked, strict=True):
+            self._check_no_original(name, [executor])
         if given or header.is_continued:
             check_dag_arguments(plan, given, header.fields.continuation, picked)
         unix_s = call.came_at + self._sessions.unix_offset_s
@@ -421,8 +480,10 @@ _without_references: Final = lru_cache(maxsize=1024)(Request)
 
 
 @lru_cache(maxsize=256)
-def _run_fields(header: Header, functions: tuple[str, ...], codes: tuple[int, ...]) -> bytes:
-    return pb.Run(header=header.raw, functions=functions, codes=codes).SerializeToString()
+def _run_fields(header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...], pin: str) -> bytes:
+    return pb.Run(
+        header=header.raw if header else b"", functions=functions, codes=codes, pin=pin
+    ).SerializeToString()
 
 
 def _given(arguments: bytes) -> Mapping[str, cb.Arguments]:

@@ -127,6 +127,47 @@ class CallQueue:
         return taken
 
 
+class FunctionKey(NamedTuple):
+    """What the calls in a `FunctionQueue` have in common. The fields with defaults are for batches."""
+
+    function: str
+    kind: str
+    is_batching: bool = False
+    """Whether a DAG says that the function takes batches."""
+    is_alone: bool = False
+    time_limit_ms: int = 0
+    consistency: int = 0
+
+
+class FunctionQueue(CallQueue):
+    """Calls of a function with batches or `setup`: see `placement/function_queues.py`."""
+
+    def __init__(self, key: FunctionKey) -> None:
+        super().__init__(key.kind)
+        self.key = key
+        self.has_setup = False
+        self.count = 0
+        self._oldest_at: float | None = None
+
+    @property
+    def oldest_at(self) -> float:
+        """When its oldest call came. It must not be empty."""
+        if self._oldest_at is None:
+            self._oldest_at = min(call.came_at for call in self)
+        return self._oldest_at
+
+    def add(self, calls: Sequence[Call], first: bool) -> None:
+        super().add(calls, first)
+        self.count += len(calls)
+        if self._oldest_at is not None:
+            self._oldest_at = min(self._oldest_at, calls[0].came_at)
+
+    def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
+        taken = super().take(call, most, is_turn)
+        self.count, self._oldest_at = self.count - len(taken), None
+        return taken
+
+
 def _first_in(turns: Turns) -> Call:
     functions = turns[next(iter(turns))]
     return functions[next(iter(functions))][0]
@@ -151,6 +192,8 @@ class WaitingCalls:
         self.lanes = _Lanes()
         self.near: dict[tuple[str, str], CallQueue] = {}
         """By kind and machine."""
+        self.by_function: dict[FunctionKey, FunctionQueue] = {}
+        """Only those that have calls."""
         self.count = 0
         self.number: dict[tuple[bool, str, str], int] = {}
         """The same by `is_dag`, name and kind."""
@@ -163,7 +206,8 @@ class WaitingCalls:
 
     @property
     def queues(self) -> list[CallQueue]:
-        return [*(queue for lane in self.lanes.values() for queue in lane), *self.near.values()]
+        lanes = [queue for lane in self.lanes.values() for queue in lane]
+        return [*lanes, *self.near.values(), *self.by_function.values()]
 
     def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
         """Add calls of one client with one header; `first`: before the others of their function."""
@@ -191,3 +235,8 @@ class WaitingCalls:
         key = header.is_dag, header.name, queue.kind
         if number := self.number.pop(key, 0) + added:
             self.number[key] = number
+        if type(queue) is FunctionQueue:
+            if queue.count:
+                self.by_function[queue.key] = queue
+            else:
+                del self.by_function[queue.key]

@@ -13,6 +13,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 
+from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.pins.events import Pin
 
 
@@ -31,6 +32,8 @@ class Update:
     """The functions of a new DAG, whose executors may not have reported them yet."""
     kinds: dict[str, str] = field(default_factory=dict)
     """All functions that were registered with a kind of executor, and that kind."""
+    settings: dict[str, FunctionSettings] = field(default_factory=dict)
+    """All public functions with batches or `setup`."""
 
 
 class Publisher:
@@ -42,6 +45,8 @@ class Publisher:
         self._changes: dict[str, bytes | None] = {}
         self.kinds: dict[str, str] = {}
         """As `Update.kinds`. It is replaced, and never changed."""
+        self.settings: dict[str, FunctionSettings] = {}
+        """The same for `Update.settings`."""
 
     def set_dag(self, name: str, dag: bytes | None) -> None:
         """Add or replace a serialized DAG, or delete it with None."""
@@ -58,11 +63,12 @@ class Publisher:
     def next_update(self, pins: tuple[Pin, ...] = ()) -> Update:
         self._number += 1
         changes, self._changes = self._changes, {}
-        return Update(self._epoch, self._number, False, changes, pins=pins, kinds=self.kinds)
+        return Update(self._epoch, self._number, False, changes, {}, pins, self.kinds, self.settings)
 
     def snapshot(self) -> Update:
         """Return everything. The next update continues from it."""
-        return Update(self._epoch, self._number, True, {**self._dags}, {**self._functions}, kinds=self.kinds)
+        dags, functions = dict[str, bytes | None](self._dags), {**self._functions}
+        return Update(self._epoch, self._number, True, dags, functions, (), self.kinds, self.settings)
 
 
 class UpdateOutcome(enum.Enum):

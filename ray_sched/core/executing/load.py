@@ -56,6 +56,10 @@ class ExecutorLoad:
         """Less deep calls have no room because of async calls."""
         self.is_late = False
         """Whether a function takes much longer than usual."""
+        self.loading = ""
+        """The pin whose `setup` runs."""
+        self.setup_us: dict[str, int] = {}
+        """How long each pin with a `setup` took to load. It is replaced, and never changed."""
         self._usual_us: dict[str, float] = {}
         self._ran_once: set[str] = set()
         self._reported_us: dict[str, float] = {}
@@ -75,10 +79,10 @@ class ExecutorLoad:
     def usual_s(self, function: str) -> float:
         return self._usual_us.get(function, LONG_US) / 1e6
 
-    def late_after_s(self, function: str) -> float:
+    def late_after_s(self, function: str, calls: int = 1) -> float:
         """Return the run time after which the calls behind a function go back to their Ingress."""
         usual_s = self.usual_s(function)
-        return LATE_S + (usual_s if usual_s < LONG_US / 1e6 else 0.0)  # a new or long one has no usual time
+        return LATE_S + (calls * usual_s if usual_s < LONG_US / 1e6 else 0.0)  # a new or long one has none
 
     def ran(self, function: str, seconds: float, now: float) -> None:
         self._has_run = True
@@ -112,6 +116,10 @@ class ExecutorLoad:
         status.open = runs()
         status.least_depth = self.least_depth
         status.is_late = self.is_late
+        if self.loading:
+            status.loading = self.loading
+        for pin, setup_us in self.setup_us.items():
+            status.setup_times.add(function=pin, microseconds=min(setup_us, 2**32 - 1))
         run_times, self._unreported_us = self._unreported_us, {}
         for function, run_us in run_times.items():
             status.run_times.add(function=function, microseconds=run_us, is_first=function in self._ran_once)

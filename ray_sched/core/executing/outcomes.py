@@ -151,9 +151,15 @@ class Outcomes:
                 request.is_cancelled |= number < run.oldest
         if first <= scheduler.received or self.has_ended:
             return []
-        if len(ids) != len(run.arguments) or first + len(ids) > LAST_NUMBER:
+        if (
+            len(ids) != len(run.arguments)
+            or len(run.headers) not in (0, len(ids))
+            or first + len(ids) > LAST_NUMBER
+        ):
             raise BadMessageError("a run needs an id and arguments for each call")
-        header = run_header(run.header, tuple(run.functions), tuple(run.codes))
+        code = tuple(run.functions), tuple(run.codes), run.pin
+        in_batch = [run_header(header, *code) for header in run.headers] if run.headers else None
+        headers = in_batch or repeat(run_header(run.header, *code))
         if first > scheduler.received + 1:
             self._miss(scheduler, scheduler.received + 1, first - 1)
         elif not ids:
@@ -161,7 +167,9 @@ class Outcomes:
         numbers = range(first, first + len(ids))
         scheduler.received, scheduler.received_at = numbers.stop - 1, now
         self._save((RECEIVED, scheduler.session, scheduler.received))
-        requests = [*map(RunRequest, ids, repeat(header), run.arguments, repeat(scheduler), numbers)]
+        requests = [*map(RunRequest, ids, headers, run.arguments, repeat(scheduler), numbers)]
+        for request in requests if in_batch else ():
+            request.batch = numbers
         scheduler.open.update(zip(numbers, requests, strict=True))
         return requests
 

@@ -22,12 +22,13 @@ from ray_sched.wire.codec import parse
 class RunHeader(Header):
     """What the requests of a batch have in common. It is worked out once for all of them."""
 
-    def __init__(self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...]) -> None:
-        """For `functions` and `codes` see `Run`. Raises BadMessageError."""
+    def __init__(self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], pin: str) -> None:
+        """For `functions`, `codes` and `pin` see `Run`. Raises BadMessageError."""
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
+        self.pin = pin
         self.dag = self.name if self.is_dag else fields.step.dag
         """Empty for the call of a single function."""
         self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
@@ -47,8 +48,10 @@ class RunHeader(Header):
 _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
 
 
-def run_header(raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = ()) -> RunHeader:
-    return (_cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader)(raw, functions, codes)
+def run_header(
+    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), pin: str = ""
+) -> RunHeader:
+    return (_cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader)(raw, functions, codes, pin)
 
 
 class RunRequest:
@@ -56,6 +59,8 @@ class RunRequest:
 
     position = 0
     """In `header.functions`: the function that runs, or is next."""
+    batch: object = None
+    """The same object for all requests that an Ingress has sent as one batch."""
     given: tuple[Any, ...] = ()
     """In a chain: the result of the function before, as the only item."""
     dependencies: Any = None

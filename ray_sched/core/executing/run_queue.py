@@ -12,6 +12,8 @@ Rules:
    trigger has a run of its own, in the order of arrival.
 4. A `ReportPins` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the
 place.
+5. An Ingress forms the batches of its calls. Only requests of the original protocol are joined here.
+6. A pin with `setup` waits until no function runs, and then comes first. It takes no other pin's place.
 
 A continuation may call the same function again under the same id. So finished calls are not remembered.
 """
@@ -95,6 +97,8 @@ class ExecutorQueue:
         self._limit = limit
         self._pinned: dict[str, bool] = {}
         self._pins: deque[internal.PinFunction] = deque()
+        self._setups: deque[internal.PinFunction] = deque()
+        """The pins with `setup` that wait."""
         self._ready: deque[RunRequest] = deque()
         self._waiting: OrderedDict[Key, _Waiting] = OrderedDict()
         """The oldest first."""
@@ -134,7 +138,7 @@ class ExecutorQueue:
         taken: list[RunRequest] = []
         kept: deque[RunRequest] = deque()
         for request in self._ready:
-            may_go = request.owner is not None and not request.given and not self._is_batching(request)
+            may_go = request.owner is not None and not request.given
             (taken if may_go else kept).append(request)
         self._ready = kept
         return taken
@@ -176,8 +180,9 @@ class ExecutorQueue:
                     return []
                 self._departing = True
                 self._leaves_at = now + (0.0 if is_last else self._depart_linger_s)
-                refused: list[Effect] = [AnswerPin(pin, False) for pin in self._pins]
+                refused: list[Effect] = [AnswerPin(pin, False) for pin in (*self._pins, *self._setups)]
                 self._pins.clear()
+                self._setups.clear()
                 self._pinned.clear()
                 return [ReportPins(), *refused]
             case Tick():
@@ -186,21 +191,29 @@ class ExecutorQueue:
     def next_alike(self, request: RunRequest) -> Run | None:
         """Take the next request off the queue if it has the same header."""
         ready = self._ready
-        return Run((ready.popleft(),), False) if ready and ready[0].header is request.header else None
+        is_alike = ready and ready[0].header is request.header and ready[0].batch is None
+        return Run((ready.popleft(),), False) if is_alike else None
 
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""
-        if self._pins:
-            return LoadFunction(self._pins.popleft())
+        if self._pins or self._setups:
+            return LoadFunction((self._pins or self._setups).popleft())
         if least_depth:
             deep = next((request for request in self._ready if request.header.depth >= least_depth), None)
             if deep is None:
                 return None
-            self._ready.remove(deep)
-            return Run((deep,), self._is_batching(deep))
+            batch = [each for each in self._ready if each.batch is deep.batch] if deep.batch else [deep]
+            for request in batch:
+                self._ready.remove(request)
+            return Run(tuple(batch), bool(deep.batch) or self._is_batching(deep))
         if self._ready:
             first = self._ready.popleft()
+            if first.batch:
+                batch = [first]
+                while self._ready and self._ready[0].batch is first.batch:
+                    batch.append(self._ready.popleft())
+                return Run(tuple(batch), True)
             if first.header.is_step and self._is_batching(first):
                 return Run((first, *self._more_for(first)), True)
             return Run((first,), False)
@@ -210,15 +223,17 @@ class ExecutorQueue:
 
     def _is_batching(self, request: RunRequest) -> bool:
         header = request.header
-        return header.is_step and (header.batching or self._pinned.get(request.function, False))
+        return header.batching or (
+            header.is_step and not request.owner and self._pinned.get(request.function, False)
+        )
 
     def _more_for(self, first: RunRequest) -> list[RunRequest]:
         batch_key = _batch_key(first)
         batch: list[RunRequest] = []
         others: list[RunRequest] = []
-        while self._ready and len(batch) + 1 < self._batch_size:
+        while self._ready and first.owner is None and len(batch) + 1 < self._batch_size:
             request = self._ready.popleft()
-            if request.header.is_step and _batch_key(request) == batch_key:
+            if request.header.is_step and request.owner is None and _batch_key(request) == batch_key:
                 batch.append(request)
             else:
                 others.append(request)
@@ -300,19 +315,18 @@ class ExecutorQueue:
 
     def _on_pin(self, pin: internal.PinFunction) -> list[Effect]:
         taken = {*self._pinned, *(waiting.name for waiting in self._pins)} - {pin.name}
-        full = len(self._pins) >= MAX_QUEUED_PINS or (
-            self._max_functions and len(taken) >= self._max_functions
-        )
+        pins = self._setups if pin.has_setup else self._pins
+        full = len(pins) >= MAX_QUEUED_PINS or (0 < self._max_functions <= len(taken) and not pin.has_setup)
         if self._departing or full:
             return [ReportPins(), AnswerPin(pin, False, cb.NO_RESOURCES)]
-        self._pins.append(pin)
+        pins.append(pin)
         return []
 
     def _on_unpin(self, function: str) -> list[Effect]:
         # A scheduler also unpins if the answer to its pin took too long.
-        recalled = [pin for pin in self._pins if pin.name == function]
+        recalled = [pin for pin in (*self._pins, *self._setups) if pin.name == function]
         for pin in recalled:
-            self._pins.remove(pin)
+            (self._setups if pin.has_setup else self._pins).remove(pin)
         if function not in self._pinned and not recalled:
             return [CountDropped("unpin")]
         self._pinned.pop(function, None)

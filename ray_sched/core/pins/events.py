@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ray_sched.core.placement.executor import Address
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
+
+SETUP: Final = "ray_sched/setup"
+"""Takes the place of a DAG's name in the pins of functions with `setup`. No DAG can have this name."""
 
 
 class PinRequest(NamedTuple):
@@ -31,6 +34,7 @@ class SendPin(NamedTuple):
     batching: bool
     request: str = ""
     """Id of the request that creates the DAG, for executors of ours."""
+    has_setup: bool = False
 
 
 class SendUnpin(NamedTuple):

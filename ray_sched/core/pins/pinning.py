@@ -9,6 +9,9 @@ What happens to a pin that is
   its DAG exists. Lost pins get free executors before new DAGs do.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
+Functions with `setup` have pins, too. The Ingress says how many (`want`). Their time to answer does not pass
+while their executor runs a `setup`.
+
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they
 send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
 rejected as functions are missing in statuses, it was those. Answers and statuses can overtake each other.
@@ -21,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from ray_sched.core.pins.events import Effect, Pin, PinRequest, PinsDone, parse_answer_name
+from ray_sched.core.pins.events import SETUP, Effect, Pin, PinRequest, PinsDone, parse_answer_name
 from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
@@ -41,6 +44,7 @@ from ray_sched.core.pins.states import (
 )
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
+from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, ToAdd
 from ray_sched.core.policies import Rng
 from ray_sched.core.stats.history import REQUEST, Ring, serving
@@ -87,6 +91,7 @@ class Pinning:
         self._returning: dict[Address, float] = {}
         """Executors that Ray restarts, and until when pins wait for them."""
         self._last_tick: float | None = None
+        self._replicas = ReplicasWanted({})
 
     def held(self) -> list[Pin]:
         return [pin.value() for pin in self._pins.of(HELD) if pin.creation is None]
@@ -106,6 +111,12 @@ class Pinning:
     def needed(self) -> Needed:
         """Return how many executors of each kind the pins need. Where an executor holds any number
         of functions, only new DAGs need one: calls of the others can run anywhere."""
+        needed = {**self._needed_by_dags()}
+        for (_, kind), number in self._replicas.numbers.items():
+            needed[kind] = max(number, needed.get(kind, 0))
+        return needed
+
+    def _needed_by_dags(self) -> Needed:
         number: Counter[str] = Counter()
         for dag in self._pins.dags() if self._capacity else self._creations:
             for pin in self._pins.of(dag):
@@ -119,7 +130,22 @@ class Pinning:
 
     def holders(self) -> set[Address]:
         """Return the executors whose pins would be lost if they left."""
-        return {pin.address for pin in self._pins.of(*PLACED)} if self._capacity else set()
+        return {pin.address for pin in self._pins.of(*PLACED) if self._capacity or pin.dag == SETUP}
+
+    # --- functions with setup ---
+
+    def want(self, replicas: ReplicasWanted, now: float) -> list[Effect]:
+        """Add and end pins, so that each function has its number of replicas."""
+        self._replicas, missing = replicas, Counter(replicas.numbers)
+        for pin in sorted(self._pins.of(SETUP), key=lambda pin: (pin.state is not HELD, pin.state is WANTED)):
+            missing[pin.function, pin.request.kind] -= 1
+            if missing[pin.function, pin.request.kind] < 0:
+                self._end(pin, now)
+            elif pin.state is SENT and pin.address in replicas.loading:
+                pin.due = max(pin.due, now + self._pin_timeout_s)
+        self._adopt(SETUP, [PinRequest(*key) for key in missing.elements()], now, now)
+        self._leftovers.knows_replicas = True
+        return self._advance(now)
 
     # --- DAGs ---
 
@@ -152,7 +178,7 @@ class Pinning:
     def recall(self, sent: Iterable[tuple[Address, str]], now: float) -> None:
         """Begin after a restart with the functions that executors were sent before it, and wait for
         `reconcile`."""
-        self._knows_dags = False
+        self._knows_dags = self._leftovers.knows_replicas = False
         for address, function in sent:
             self._pins.add_lost(address, function, now)
 
@@ -171,18 +197,19 @@ class Pinning:
                 self._release(dag, now)
         for dag, requests in dags.items():
             if dag not in changing and not self._pins.of(dag):
-                self._adopt(dag, requests, now)
+                self._adopt(dag, requests, now, now + RETRY_S)
         self._knows_dags = True
         self._leftovers.review(now)
         return self._advance(now)
 
-    def _adopt(self, dag: str, requests: list[PinRequest], now: float) -> None:
+    def _adopt(self, dag: str, requests: list[PinRequest], now: float, due: float) -> None:
         """Add an existing DAG. It keeps the functions that executors report; the others are pinned."""
         for request in requests:
-            pin = TrackedPin(dag, request, due=now + RETRY_S)
+            pin = TrackedPin(dag, request, due=due)
             self._pins.add(pin)
             for executor in self._executors.functions.get(request.function, ()):
-                if self._leftovers.keep(pin, executor.address, now):
+                is_able = dag != SETUP or executor.kind == request.kind
+                if is_able and self._leftovers.keep(pin, executor.address, now):
                     break
 
     def _release(self, dag: str, now: float) -> None:
@@ -348,7 +375,11 @@ class Pinning:
 
     def _place(self, pin: TrackedPin, now: float) -> None:
         """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
-        executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
+        if pin.dag == SETUP:
+            executor = self._placement.choose_for_setup(pin, self._replicas.busy, self._returning)
+            self._pins.named.update(() if executor is None else (executor.address,))
+        else:
+            executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
         if executor is not None:
             if not self._await_statuses():
                 self._rejections = 0
@@ -362,7 +393,7 @@ class Pinning:
             self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
         else:
             # A new DAG looks again at each event: an executor may have started.
-            due = now if pin.creation else now + RETRY_S
+            due = now if pin.creation or (pin.dag == SETUP and not pin.tried) else now + RETRY_S
             pin.tried, pin.rejected, pin.due = frozenset(), False, due
 
     def _may_come_free(self, pin: TrackedPin) -> bool:
@@ -374,7 +405,7 @@ class Pinning:
 
     def _owed(self, kind: str) -> int:
         lost = [pin for pin in self._pins.of(WANTED) if not pin.creation and pin.request.kind == kind]
-        return len(lost) if self._capacity else 0
+        return sum(pin.dag != SETUP for pin in lost) if self._capacity else 0
 
     # --- how it ends ---
 

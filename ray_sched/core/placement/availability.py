@@ -69,6 +69,8 @@ class Availability:
         """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.run_us: dict[str, int] = {}
         """Usual run time of each function, in microseconds."""
+        self.setup_us: dict[str, int] = {}
+        """How long each pin with a `setup` took to load."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
         self._recent_calls: deque[dict[Executor, int]] = deque(defaultdict(int) for _ in range(PERIODS))
         """Calls that each executor was sent, by period. The last period is the current one."""
@@ -83,11 +85,15 @@ class Availability:
 
     # --- executors that report their load ---
 
-    def add_runs(self, executor: Executor, run_us: int, runs: int, now: float) -> None:
+    def add_runs(
+        self, executor: Executor, run_us: int, runs: int, now: float, is_batch: bool = False
+    ) -> None:
         """Count runs that are sent to an executor."""
         executor.was_idle, executor.sent_at = not executor.runs, now
         executor.runs.extend((run_us,) * runs)
         executor.left_us += run_us * runs
+        if is_batch:
+            executor.batch_runs = len(executor.runs)
         self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
@@ -116,6 +122,9 @@ class Availability:
             status.is_late,
             status.busy,
         )
+        executor.loading = status.loading
+        if executor.setups:
+            self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
         runs = executor.runs
         unfinished = min(in_flight, len(runs)) + status.open
         ended = len(runs) - unfinished
@@ -123,6 +132,7 @@ class Availability:
             executor.left_us -= runs.popleft()
         executor.others = unfinished - len(runs)
         if ended > 0:
+            executor.batch_runs -= min(ended, executor.batch_runs)
             self._plan_ahead(executor, now)
         else:
             self._update_room(executor)
@@ -148,6 +158,9 @@ class Availability:
             executor.ahead_at = began + missing_us / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
         self._update_room(executor)
+
+    def usual_us(self, function: str) -> int:
+        return self.run_us.get(function, LONG_US)
 
     def set_run_time(self, function: str, run_us: int) -> None:
         if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report those again that are still used
@@ -181,7 +194,8 @@ class Availability:
     def _forget_load(self, executor: Executor) -> None:
         self.reporting[executor.kind].discard(executor)
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
-        executor.left_us = executor.others = executor.least_depth = 0
+        executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
+        executor.loading = ""
         executor.runs.clear()
         self._update_room(executor)
 

@@ -2,7 +2,8 @@
 
 Our executors get a call if they have room (`availability.py`): first the one that ran the function last if it
 is idle, then an idle one that has the function's code or the data, then the one that the policy picks
-(`policies/`). A chain runs on one executor.
+(`policies/`). A chain runs on one executor. An executor that keeps a function with `setup` ready gets other
+calls only if no other one is idle.
 
 Original executors get one-shot calls one at a time. For their DAGs see `original_executors.py`.
 """
@@ -42,7 +43,11 @@ class Choice:
             if near is not None:
                 return near
         if room.available.items:
-            return self._pick_with_room(room, request, header.name)
+            picked = self._pick_with_room(room, request, header.name)
+            if picked.setups:
+                others = room.by_ip[picked.ip].items if request.references else room.available.items
+                return next((each for each in others if not each.setups and not each.left_us), picked)
+            return picked
         executor = self._policy.pick(free, request, self._table, self._rng)
         if executor is not None and executor.suspected:  # the policy also picks overloaded ones at random
             executor = any_reachable(free, self._rng)
@@ -57,6 +62,11 @@ class Choice:
         run_us = max(1, run_us)
         share = max(waiting // len(table.reporting[executor.kind]), WAKING_US // run_us)
         return max(1, min(share, -(-table.room_us(executor) // run_us), BATCH_CALLS))
+
+    def least_busy(self, name: str, candidates: Iterable[Executor]) -> Executor | None:
+        """Return the executor for a function with batches or `setup`."""
+        last = self._last_executors.get(name)
+        return min(candidates, key=lambda each: (each.left_us, each.setups, each is not last), default=None)
 
     def set_last(self, name: str, executor: Executor) -> None:
         if len(self._last_executors) >= MAX_LAST_EXECUTORS:

@@ -56,6 +56,8 @@ class Executor:
 
     functions: set[str] = field(default_factory=set)
     """The functions that it holds."""
+    setups: int = 0
+    """How many of them have a `setup`."""
     listed: list[str] | None = None
     """`functions` in the order of its last status, which is fast to compare; None if they differ."""
     unconfirmed: dict[str, float] = field(default_factory=dict)
@@ -101,6 +103,10 @@ class Executor:
     runs: deque[int] = field(default_factory=deque)
     """Expected run times of its unfinished runs from here, in microseconds, oldest first."""
     left_us: int = 0
+    batch_runs: int = 0
+    """How many of `runs` have to end until it has no batch any more."""
+    loading: str = ""
+    """The pin whose `setup` it runs."""
     others: int = 0
     """Its unfinished runs from other schedulers."""
     least_depth: int = 0

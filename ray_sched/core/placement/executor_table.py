@@ -19,9 +19,10 @@ before it, use different connections and can overtake each other.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from ray_sched.config import Config
+from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
@@ -54,6 +55,8 @@ class ExecutorTable(Availability):
         self._replaced: dict[Address, int] = {}
         """The last process of each restarted executor that has ended."""
         self._checked_at = math.inf
+        self.setup_deaths: dict[str, int] = {}
+        """By pin: how many executors in a row have ended while they ran its `setup`."""
 
     # --- statuses ---
 
@@ -243,12 +246,16 @@ class ExecutorTable(Availability):
 
     def _add_function(self, executor: Executor, function: str) -> None:
         executor.functions.add(function)
+        if function_of_pin(function):
+            executor.setups += 1
+            self.setup_deaths.pop(function, None)
         executor.listed = None
         self.functions.setdefault(function, ExecutorPool()).add(executor)
         self._update_free(executor)
         self._spare_only_holder(function)
 
     def _remove_function(self, executor: Executor, function: str) -> None:
+        executor.setups -= function in executor.functions and bool(function_of_pin(function))
         executor.functions.discard(function)
         executor.listed = None
         executor.unconfirmed.pop(function, None)
@@ -259,6 +266,11 @@ class ExecutorTable(Availability):
             if not pool:
                 del self.functions[function]
         self._spare_only_holder(function)
+
+    def keep_setups(self, pins: Container[str]) -> None:
+        """Forget the times and deaths of all other pins."""
+        self.setup_us = {pin: each for pin, each in self.setup_us.items() if pin in pins}
+        self.setup_deaths = {pin: each for pin, each in self.setup_deaths.items() if pin in pins}
 
     def _spare_only_holder(self, function: str) -> None:
         """End the back-off of an executor that has become the only one that holds the function."""
@@ -293,6 +305,8 @@ class ExecutorTable(Availability):
         nothing and gets no call."""
         executor = self.executors.get(address)
         if executor is not None:
+            if pin := executor.loading:
+                self.setup_deaths[pin] = self.setup_deaths.get(pin, 0) + 1
             for function in list(executor.functions):
                 self._remove_function(executor, function)
             self._set_free(executor, False)

@@ -47,9 +47,11 @@ def needed_by_calls(
 ) -> Needed:
     """Return how many executors the calls can use that wait or run."""
     parts = defaultdict[str, float](float)
+    with_setup = {key.function for key, queue in waiting.by_function.items() if queue.has_setup}
     for (is_dag, name, kind), number in waiting.number.items():
         if not is_dag:
-            parts[kind] += number * _part(table.run_us.get(name, LONG_US))
+            # Until a function with `setup` has run, its calls wait for a load and not for more executors.
+            parts[kind] += number * _part(table.run_us.get(name, 0 if name in with_setup else LONG_US))
         elif name in plans:
             parts[kind] += number * _part(sum(table.run_us.get(each, LONG_US) for each in plans[name].names))
     needed = {}

@@ -5,7 +5,8 @@ the arguments of `functools.partial`, default values, and variables of enclosing
 a copy of these. Large arrays share their memory with the copy until one of them is written to.
 
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
-`functools.cache` keeps. So do default values that are global variables, and sentinels.
+`functools.cache` keeps. So do default values that are global variables, and sentinels. A function
+with `setup` keeps everything.
 
 Objects of more than `MAX_BYTES` besides arrays, such as a model, may take long to load. So the next call uses
 the same copy again, if its pickle shows that it has not changed.
@@ -39,6 +40,7 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
+from ray_sched.code.served import Served
 from ray_sched.pickling import installed_variable
 from ray_sched.serialization.own_modules import is_own
 
@@ -221,6 +223,8 @@ def _stays(obj: Any) -> bool:
     kind = type(obj)
     if kind is object:  # a sentinel
         return True
+    if kind is Served:
+        return obj.setup is not None
     if kind in (str, bytes):
         return len(obj) >= LARGE_BYTES  # it need not be copied
     if kind is FunctionType or kind is BuiltinFunctionType:

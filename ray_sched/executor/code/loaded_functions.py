@@ -4,6 +4,8 @@ A function is stored at the key `funcs/<name>`, as a serialized `Value` or as a 
 or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method `run`.
 This object keeps its state from call to call. So does a function of an original client. What other functions
 carry does not: see `fresh_functions.py`.
+
+A function with `setup` is kept under the name of its pin, with all its state, and is never loaded again.
 """
 
 from __future__ import annotations
@@ -12,17 +14,21 @@ import gc
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Any, Final
 
 from ray_sched.code import sources
 from ray_sched.code.function_code import RUN, UNAVAILABLE
+from ray_sched.code.served import Served
+from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
+from ray_sched.executor.code.module_variables import Kept
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
-from ray_sched.executor.run.calling import is_plain
+from ray_sched.executor.run.calling import is_plain, served_of
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
@@ -65,6 +71,7 @@ class _Loaded:
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
+    kept: Kept = field(default_factory=dict)
 
 
 class Functions:
@@ -96,6 +103,8 @@ class Functions:
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code; in seconds of the monotonic
         clock."""
+        self._setup_since: float | None = None
+        """The same for a `setup`. Other functions may be loaded while it runs."""
 
     def names(self) -> list[str]:
         """Return the loaded functions."""
@@ -130,6 +139,8 @@ class Functions:
             self._others.move_to_end(name)
         if self._programs is not None:
             self._programs.enter(loaded.program, loaded.variables)
+        if loaded.kept and loaded.program is not None:
+            loaded.program.variables.put_back(loaded.kept)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
         if loaded.classes:
@@ -190,8 +201,39 @@ class Functions:
         self._pinned[name] = loaded
         self._others.pop(name, None)
 
-    def unpin(self, name: str) -> None:
-        self._pinned.pop(name, None)
+    def set_up(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
+        """Load a function, run its `setup`, and keep it until `unpin`.
+
+        Raises as `pin` does, and what `setup` raises. Then a later call tries again.
+        """
+        self._pinned.setdefault(pin, self._others.pop(pin, _Loaded(b"", None, None)))
+        served, loaded = served_of(self.get(pin)), self._pinned[pin]
+        if served is None:  # it was registered again meanwhile
+            return
+        for other in self._pinned.values():  # functions of one module may share their `setup`
+            is_alike = other.program is loaded.program and all(
+                other.variables.get(name, value) == value for name, value in loaded.variables.items()
+            )
+            if other is not loaded and is_alike and served.shares_setup(served_of(other.call)):
+                self._pinned[pin] = replace(loaded, kept=other.kept)
+                return
+        program = loaded.program
+        self.loading_since = self._setup_since = self._setup_since or time.monotonic()
+        try:
+            with (
+                program.variables.keeping(loaded.variables, loaded.kept) if program else nullcontext(),
+                unlocked,
+            ):
+                served.set_up()
+        finally:
+            self.loading_since = self._setup_since = None
+
+    def unpin(self, name: str, *, is_idle: bool = False) -> None:
+        """If no function runs (`is_idle`), the memory of a `setup` is free afterwards."""
+        if self._pinned.pop(name, None) is not None and function_of_pin(name):
+            if is_idle and self._programs is not None:
+                self._programs.enter(None, {})
+            gc.collect()  # modules and their functions refer to each other
 
     def explain(self, error: BaseException) -> None:
         """As `LoadedPrograms.explain`."""
@@ -219,6 +261,7 @@ class Functions:
             del self._others[name]
 
     def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
+        name = function_of_pin(name) or name
         if not body:
             lattice = self._read(PREFIX + name)
             if lattice is None:
@@ -264,7 +307,7 @@ class Functions:
             hint = "; install it where the executors run" if isinstance(error, ModuleNotFoundError) else ""
             raise LoadError(f"function {name!r} cannot be loaded: {describe(error)}{hint}") from error
         finally:
-            self.loading_since = None
+            self.loading_since = self._setup_since
 
     def _callable(self, made: Any, library: object, keeps_state: bool) -> Callable[..., Any]:
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
@@ -282,7 +325,10 @@ class Functions:
             return fresh(made)
         # The client has put its function into another one: see `plain`.
         cell = (made.__closure__ or ())[names.index("function")]
-        made.function = cell.cell_contents = fresh(cell.cell_contents)
+        if not isinstance(served := cell.cell_contents, Served):
+            made.function = cell.cell_contents = fresh(cell.cell_contents)
+        elif served.setup is None:
+            made.function = cell.cell_contents = Served(fresh(served.__wrapped__), None, served.settings)
         return function
 
     def _object_in(

@@ -101,7 +101,9 @@ class IoThread:
         """Return the calls behind a function that takes much longer than the Ingress expects."""
         parts, running = self._parts, self._run_thread.running
         late = [
-            each for each in running.all.copy() if now - each.began >= parts.load.late_after_s(each.function)
+            each
+            for each in running.all.copy()
+            if now - each.began >= parts.load.late_after_s(each.function, len(each.requests))
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
         has_queued = (late or parts.load.async_depth) and (parts.queue.queued or parts.events.queued)

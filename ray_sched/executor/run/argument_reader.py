@@ -16,7 +16,7 @@ from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, TimedOutError
 from ray_sched.executor.code.loaded_functions import Functions
-from ray_sched.executor.run.calling import Failed, StoppedError, arguments_for_next, spread
+from ray_sched.executor.run.calling import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.executor.state.lattice_values import clock_of, revealed
@@ -31,8 +31,6 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _MAY_REFER: Final = repeat((CloudburstReference, list))
-Prepared = tuple[list[Any], Sequence[str]] | Failed
-"""The arguments of a function, and the names of the last ones."""
 
 
 class NotSharedError(Exception):

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import inspect
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import MAX_VALUE_BYTES
@@ -43,6 +45,12 @@ class Failed:
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
+        self.traceback = error.__traceback__
+        """The calls of a batch may share an error, and raising it adds to its traceback."""
+
+
+Prepared = tuple[list[Any], Sequence[str]] | Failed
+"""The arguments of a function, and the names of the last ones."""
 
 
 class WholeTuple(NamedTuple):
@@ -58,6 +66,12 @@ class BadArgumentsError(BadMessageError):
 def is_plain(function: Callable[..., Any]) -> bool:
     """Return whether the function gets and returns tuples as they are."""
     return getattr(function, "is_plain", False) is True
+
+
+def served_of(function: Callable[..., Any] | None) -> Served | None:
+    """Return the function with batches or `setup` that a loaded function stands for."""
+    served = getattr(function, "function", None)
+    return served if isinstance(served, Served) else None
 
 
 def call(
@@ -85,18 +99,51 @@ def call(
     return WholeTuple(result) if type(result) is tuple and is_plain(function) else result
 
 
-def call_batch(function: Callable[..., Any], library: object, requests: list[list[Any]]) -> list[Any]:
-    """Call a batching function: each argument is a list with one item for each request, and so is the
-    result."""
-    results = call(function, library, [list(column) for column in zip(*requests, strict=True)])
-    if isinstance(results, Failed):
-        return [results] * len(requests)
-    results = unwrapped(results)
-    given = list(results) if isinstance(results, list) else [results]
-    if len(given) != len(requests):
-        wrong = BadMessageError(f"a batch of {len(requests)} requests gave {len(given)} results")
-        return [Failed(wrong)] * len(requests)
-    return given
+def call_batch(
+    function: Callable[..., Any], library: object, calls: Sequence[Prepared], are_checked: Sequence[bool]
+) -> list[Any]:
+    """Call a function with a list for each parameter. Return a result or a `Failed` for each call.
+
+    `are_checked` has the `is_checked` of `call` for each.
+    """
+    served = served_of(function)
+    served = served if served is not None and served.settings.batch_size else None
+    results: list[Any] = [*calls]
+    batches = defaultdict[int, dict[int, Sequence[Any]]](dict)
+    """Calls of `DagFunction(batching=True)` may differ in their number of arguments."""
+    for position, each in enumerate(calls):
+        if isinstance(each, Failed):
+            continue
+        try:
+            row = each[0] if served is None else served.row_of(*_split(*each))
+            batches[len(row)][position] = row
+        except TypeError as error:
+            results[position] = Failed(BadArgumentsError(str(error)) if are_checked[position] else error)
+    for rows in batches.values():
+        try:
+            given = (
+                served.call_batch([*rows.values()])
+                if served
+                else _of_dag(function, library, [*rows.values()])
+            )
+        except BaseException as error:
+            given = [error] * len(rows)
+        for position, result in zip(rows, given, strict=True):
+            is_whole = served is not None and type(result) is tuple
+            results[position] = (
+                Failed(result)
+                if isinstance(result, BaseException)
+                else WholeTuple(result)
+                if is_whole
+                else result
+            )
+    return results
+
+
+def _of_dag(function: Callable[..., Any], library: object, rows: Sequence[Sequence[Any]]) -> list[Any]:
+    """As in Cloudburst, what is not a list counts as one result."""
+    results = function(library, *[list(column) for column in zip(*rows, strict=True)])
+    return results_of_batch(results if isinstance(results, list) else [results], len(rows))
 
 
 def _bad_arguments(

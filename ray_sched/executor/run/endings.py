@@ -96,7 +96,7 @@ class Endings:
         error, header = NO_ERROR, request.header
         try:
             if type(result) is Failed:
-                raise result.error
+                raise result.error.with_traceback(result.traceback)
             outcome = self._outcome(request, result, call_s >= LONG_CALL_S or header.is_long)
             self._history.note(time.monotonic(), request.names, "{} is done", request.function)
         except BaseException as raised:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.executing.events import (
     AnswerPin,
     CountDropped,
@@ -230,7 +231,10 @@ class RunThread:
             case ReportPins():
                 pinned = self._queue.functions
                 for name in set(self._reports.functions) - set(pinned):
-                    self._parts.functions.unpin(name)
+                    self._parts.functions.unpin(
+                        name, is_idle=not (self.running.all or self._parts.async_calls.all)
+                    )
+                self._load.setup_us = {pin: us for pin, us in self._load.setup_us.items() if pin in pinned}
                 self._reports.functions = pinned
                 self._reports.running = not self._queue.departing
                 self._reports.is_departing = self._queue.departing
@@ -260,7 +264,7 @@ class RunThread:
         """Return how many calls run or can run now. Calls that wait, and those that wait for them, do not
         count."""
         queued = self._queue.queued_from(self.running.least_depth) + self._parts.async_calls.starting
-        return max(0, len(self._events) + queued + len(self.running.all) - len(self._load.waits))
+        return len(self._events) + queued + (self.running.open_runs if self.running.all else 0)
 
     # --- work ---
 
@@ -277,6 +281,8 @@ class RunThread:
             match work:
                 case Run():
                     self._run(work)
+                case LoadFunction(pin) if pin.has_setup:
+                    self._set_up(pin)
                 case LoadFunction():
                     self._load_function(work)
                 case Leave():
@@ -289,6 +295,10 @@ class RunThread:
     def _run(self, run: Run) -> None:
         """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
+        if first.header.pin and first.header.pin not in self._reports.functions:  # it was just unpinned
+            for request in run.requests:
+                self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+            return
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
             parts.original_answers.await_writes(STORE_S)
@@ -319,6 +329,8 @@ class RunThread:
                 self._reports.status()
             caller.depth, caller.make_room = function.depth, partial(running.waiting, function)
             caller.program, caller.request = program_of(first.id), first
+            if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
+                caller.program = ""  # the calls that it makes must not end with one of these programs
             try:
                 ended = parts.runner.run(run, function)
             finally:
@@ -360,6 +372,24 @@ class RunThread:
         finally:
             self.loading = None
         self._handle(Loaded(load.pin, error))
+
+    def _set_up(self, pin: internal.PinFunction) -> None:
+        """Load a function and run its `setup`. The pin holds after an error, too: its calls get that."""
+        parts, load, name = self._parts, self._load, function_of_pin(pin.name)
+        setup, loading_before = self.running.begin_setup(name), load.loading
+        load.loading = pin.name
+        self.return_calls()
+        self._reports.status()
+        caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
+        try:
+            nesting.run(caller, partial(parts.functions.set_up, pin.name, parts.unlocked))
+        except BaseException as error:  # it is the user's code
+            logger.warning("a setup has failed", extra=fields(function=name, error=kind_of(error)))
+        finally:
+            load.loading = loading_before
+            self.running.end(setup)
+        load.setup_us = {pin.name: round((time.monotonic() - setup.began) * 1e6), **load.setup_us}
+        self._handle(Loaded(pin))
 
     def _reload(self, names: tuple[str, ...]) -> None:
         for name in names:

@@ -30,6 +30,7 @@ from ray_sched.executor.run.calling import (
     call_batch,
     in_short,
     is_plain,
+    served_of,
 )
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.generators import Generators
@@ -119,10 +120,12 @@ class Runner:
         header, name = first.header, first.function
         try:
             try:
-                function = self._functions.get(name, header.codes[first.position], header.body)
-                library = self._functions.library_of(name)
+                function = self._functions.get(header.pin or name, header.codes[first.position], header.body)
+                library = self._functions.library_of(header.pin or name)
             except FunctionNotFoundError as error:
                 raise NotRegisteredError(str(error)) from error
+            if run.batched and not _takes_batches(function, first):  # it was registered again without them
+                return [self._results(Run((request,), False))[0] for request in run.requests]
             is_async = not header.dag and getattr(function, "is_async", False)
             if (
                 self._async_calls.all
@@ -139,10 +142,11 @@ class Runner:
                 self._on_start(request)
         self._prints.set_level(header.prints)
         if run.batched:
-            good = [each[0] for each in prepared if not isinstance(each, Failed)]
             with self._unlocked:
-                results = iter(call_batch(function, library, good) if good else ())
-            return [each if isinstance(each, Failed) else next(results) for each in prepared]
+                if self._shows_arguments:
+                    for request, each in zip(run.requests, prepared, strict=True):
+                        request.shown = "" if isinstance(each, Failed) else in_short(*each)
+                return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
         if isinstance(prepared[0], Failed):
             return prepared
         arguments, keywords = prepared[0]
@@ -215,6 +219,11 @@ class Runner:
 
 async def _awaited(unfinished: Any) -> Any:
     return await unfinished if type(unfinished) is CoroutineType else [item async for item in unfinished]
+
+
+def _takes_batches(function: Callable[..., Any], request: RunRequest) -> bool:
+    served = served_of(function)
+    return request.owner is None or request.header.batching or bool(served and served.settings.batch_size)
 
 
 def _may_wait(request: RunRequest) -> bool:

@@ -22,7 +22,7 @@ from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 
 @dataclass(eq=False, slots=True)
 class RunningFunction:
-    """A function and the requests that it runs for."""
+    """A function and the requests that it runs for. A `setup` has none."""
 
     function: str
     requests: tuple[RunRequest, ...]
@@ -91,6 +91,18 @@ class RunningFunctions:
         self.all.append(function)
         return function
 
+    def begin_setup(self, function: str) -> RunningFunction:
+        """Add the `setup` of a function, which starts now."""
+        self.all.append(
+            RunningFunction(f"setup of {function}", (), self.least_depth, time.monotonic(), math.inf)
+        )
+        return self.all[-1]
+
+    @property
+    def open_runs(self) -> int:
+        """How many calls run and do not wait for others. Any thread may read it."""
+        return sum([len(each.requests) or 1 for each in self.all.copy() if not each.waiting_threads])
+
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         self.all.remove(function)
@@ -104,7 +116,8 @@ class RunningFunctions:
     def waiting(self, function: RunningFunction) -> Iterator[None]:
         """Run other calls while a thread of this function waits for a call."""
         with self._lock:
-            if not function.waiting_threads and function in self.all:
+            function.waiting_threads += 1
+            if function.waiting_threads == 1 and function in self.all:
                 function.waits += 1
                 threading.Thread(
                     target=self._run_others,
@@ -115,7 +128,6 @@ class RunningFunctions:
                 self._waiting_depths.append(function.depth)
                 self._load.is_late = False
                 self._report()
-            function.waiting_threads += 1
             self._changed.notify_all()
             before = None if self._programs is None else self._programs.state
         try:

@@ -39,7 +39,7 @@ class TimeLimits:
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
         for function in self._run_thread.running.all.copy():
-            if all(request.is_cancelled for request in function.requests):
+            if function.requests and all(request.is_cancelled for request in function.requests):
                 self._stop(function, StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED))
             elif now >= function.ends_at:
                 limit_s = max(request.header.time_limit_s for request in function.requests)

@@ -33,9 +33,9 @@ def test_a_message_of_an_unknown_type_is_counted(bench: Bench) -> None:
 def test_large_results_of_a_batch_do_not_share_a_status(bench: Bench) -> None:
     """Together they might be more than the Ingress takes."""
     bench.register("large", lambda library, sizes: [*map(bytes, sizes)])
-    bench.start(config=bench.config.replace(**{"executor.batch_size": 3}))
+    bench.start()
     header = pb.CallHeader(name="large", step=pb.Step(dag="d", batching=True))
-    runs = bench.ingress.send(header, [arguments_of(MAX_SAVED_BYTES)] * 3)
+    runs = bench.ingress.batch([(header, arguments_of(MAX_SAVED_BYTES))] * 3)
     assert [len(bench.ingress.result(run)) for run in runs] == [MAX_SAVED_BYTES] * 3
     assert max(status.ByteSize() for status in bench.statuses()) < 2 * MAX_SAVED_BYTES
 

@@ -59,9 +59,10 @@ def test_a_step_says_that_its_result_is_invalid(bench: Bench) -> None:
 
 def test_steps_of_a_batching_function_run_together(bench: Bench) -> None:
     bench.register("sizes", lambda library, numbers: [[number, len(numbers)] for number in numbers])
-    bench.start(config=bench.config.replace(**{"executor.batch_size": 2}))
+    bench.start()
     header = pb.CallHeader(name="sizes", step=pb.Step(dag="d", batching=True))
-    runs = bench.ingress.send(header, [*map(arguments_of, range(3))])
+    runs = bench.ingress.batch([(header, arguments_of(number)) for number in range(2)])
+    runs += bench.ingress.batch([(header, arguments_of(2))])
     assert [*map(bench.ingress.result, runs)] == [[0, 2], [1, 2], [2, 1]]
 
 

@@ -1,0 +1,188 @@
+"""`Client.function`, and what type checkers know about it."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypedDict, TypeVar, overload
+
+from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.request_builders import check_consistency
+from ray_sched.client.session import Session, not_registered
+from ray_sched.client.uploads.registration import Registration
+from ray_sched.code.served import with_settings
+from ray_sched.wire.codec import check_name
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+U = TypeVar("U")
+
+Results = Sequence[BaseException | R] | Coroutine[Any, Any, Sequence[BaseException | R]]
+"""What a batch function returns if its callers get an `R`."""
+
+
+class AnyResult:
+    """Only generic functions can return this. Type checkers would take them for async functions."""
+
+
+class Decorator(Protocol):
+    """What `Client.function` returns without a function."""
+
+    @overload
+    def __call__(self, function: Callable[..., AnyResult], /) -> RemoteFunction[..., Any]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], /
+    ) -> RemoteFunction[P, list[R]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
+
+
+class BatchDecorator(Protocol):
+    """The same with `batch_size`: callers give and get one item of each list."""
+
+    @overload
+    def __call__(self, function: Callable[[list[T], list[U]], Results[R]], /) -> RemoteFunction[..., R]: ...
+
+    @overload
+    def __call__(self, function: Callable[[list[T]], Results[R]], /) -> RemoteFunction[[T], R]: ...
+
+    @overload
+    def __call__(self, function: Callable[[list[T]], Any], /) -> RemoteFunction[[T], Any]: ...
+
+    @overload
+    def __call__(self, function: Callable[..., Results[R]], /) -> RemoteFunction[..., R]: ...
+
+    @overload
+    def __call__(self, function: Callable[..., Any], /) -> RemoteFunction[..., Any]: ...
+
+
+class FunctionOptions(TypedDict, total=False):
+    name: str | None
+    executor: str | None
+    consistency: str
+    setup: Callable[[], object] | None
+    replicas: int | None
+
+
+class BatchOptions(FunctionOptions, total=False):
+    batch_wait_s: float | None
+
+
+class FunctionMaker(Session):
+    """The base class of `Client` that makes remote functions."""
+
+    @overload
+    def function(
+        self, function: Callable[..., AnyResult], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunction[..., Any]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, Coroutine[Any, Any, R]], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunction[P, builtins.list[R]]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, R], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunction[P, R]: ...
+
+    @overload
+    def function(self, function: str, **options: Unpack[FunctionOptions]) -> RemoteFunction[..., Any]: ...
+
+    @overload
+    def function(self, **options: Unpack[FunctionOptions]) -> Decorator: ...
+
+    @overload
+    def function(self, *, batch_size: int, **options: Unpack[BatchOptions]) -> BatchDecorator: ...
+
+    @overload
+    def function(
+        self,
+        function: Callable[[builtins.list[T]], Results[R]],
+        *,
+        batch_size: int,
+        **options: Unpack[BatchOptions],
+    ) -> RemoteFunction[[T], R]: ...
+
+    @overload
+    def function(
+        self, function: Callable[..., Any], *, batch_size: int, **options: Unpack[BatchOptions]
+    ) -> RemoteFunction[..., Any]: ...
+
+    def function(
+        self,
+        function: Any = None,
+        *,
+        name: str | None = None,
+        executor: str | None = None,
+        consistency: str = "normal",
+        batch_size: int | None = None,
+        batch_wait_s: float | None = None,
+        setup: Callable[[], object] | None = None,
+        replicas: int | None = None,
+    ) -> Any:
+        """Return a remote function: calling it runs the function on an executor. Also a decorator.
+
+        Args:
+            function: A Python function, or the name of a registered one.
+            name: Register the function under this name, so that other programs can call it. It replaces the
+                function of that name. Without a name, it belongs to this program.
+            executor: The [kind of executor](kinds.md) that runs it, such as "gpu".
+            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            batch_size: Run it for up to so many calls [at once](models.md): it takes and returns lists.
+            batch_wait_s: Seconds that a smaller batch waits for further calls. Default: 0.
+            setup: A function that [runs once](models.md) in an executor, before the first call there.
+            replicas: How many executors keep a function with `setup` ready. Default: 1.
+
+        Raises:
+            FunctionNotFoundError: No function of that name is registered.
+            BadMessageError: The object is not a function or cannot be pickled, or a setting is wrong.
+
+        Example:
+            ```python
+            @client.function
+            def square(x: int) -> int:
+                return x * x
+
+
+            assert square(3).result() == 9
+            ```
+        """
+        check_consistency(consistency)
+        if function is None:
+            return partial(
+                self.function, name=name, executor=executor, consistency=consistency, batch_size=batch_size,
+                batch_wait_s=batch_wait_s, setup=setup, replicas=replicas,
+            )  # fmt: skip
+        if isinstance(function, RemoteFunction) and function.is_plain:
+            function, executor = function.function, executor or function.executor
+        if isinstance(function, RemoteFunction) and (batch_size or setup):
+            function = function.name  # this program does not have its code
+        function = with_settings(function, batch_size, batch_wait_s, setup, replicas)
+        options = DEFAULTS if executor is None else Options(executor=executor)
+        if isinstance(function, str):
+            check_name("a function", function)
+            if function not in self.list(function):
+                raise not_registered(function)
+            return RemoteFunction(self, function, consistency, options=options)
+        registration = Registration(self, function, name, plain, kind=executor or "")
+        if name is not None:
+            registration.register()
+        return RemoteFunction(self, registration, consistency, options=options)

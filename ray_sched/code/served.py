@@ -1,0 +1,197 @@
+"""A function with batches or with `setup`, as the program and the executors have it.
+
+Everybody else sees a function for one item: DAGs, signatures, and schedulers that form no batches. So a call
+has the same result in whichever way it comes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable, Mapping, Sequence, Set
+from functools import cached_property
+from types import CoroutineType, TracebackType
+from typing import Any, Final
+
+from ray_sched.core.catalog.function_settings import (
+    MAX_BATCH_SIZE,
+    MAX_BATCH_WAIT_S,
+    MAX_REPLICAS,
+    FunctionSettings,
+)
+from ray_sched.errors import BadMessageError
+from ray_sched.runtime import nesting
+
+SETUP_PAUSE_S: Final = 5.0
+"""After an error in `setup`, calls get that error for this time. The next one runs `setup` again."""
+_NAMES: Final = ("__module__", "__name__", "__qualname__", "__doc__")
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+
+
+class Served:
+    """Stored pickles refer to this class by its name."""
+
+    def __init__(
+        self, function: Callable[..., Any], setup: Callable[[], object] | None, settings: FunctionSettings
+    ) -> None:
+        self.__wrapped__ = function
+        self.setup = setup
+        self.settings = settings
+        self._is_set_up = setup is None
+        self._failure: tuple[float, BaseException, TracebackType | None] | None = None
+        named = function if hasattr(function, "__qualname__") else type(function)
+        vars(self).update({name: getattr(named, name, None) for name in _NAMES})
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _served, (self.__wrapped__, self.setup, self.settings[:3])
+
+    def __call__(self, /, *args: Any, **keywords: Any) -> Any:
+        self.set_up()
+        if not self.settings.batch_size:
+            return self.__wrapped__(*args, **keywords)
+        [result] = self.call_batch([self.row_of(args, keywords)])
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+    def set_up(self) -> None:
+        """Run `setup`, unless it has succeeded in this process. Raises what it raises."""
+        if self._is_set_up or self.setup is None:
+            return
+        if self._failure is not None and time.monotonic() < self._failure[0]:
+            raise self._failure[1].with_traceback(self._failure[2])
+        try:
+            _completed(self.setup())
+        except BaseException as error:
+            self._failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
+            raise
+        self._is_set_up, self._failure = True, None
+
+    def shares_setup(self, other: Served | None) -> bool:
+        """Return whether another function has run the same `setup`. Then it does not run for this one."""
+        is_shared = other is not None and other.setup is self.setup and other._is_set_up
+        self._is_set_up |= is_shared
+        return is_shared
+
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        return inspect.signature(self.__wrapped__)
+
+    @cached_property
+    def _keywords(self) -> list[str]:
+        """The names of the last parameters, which cannot be given by position."""
+        return [name for name, each in self._signature.parameters.items() if each.kind == each.KEYWORD_ONLY]
+
+    def row_of(self, args: Sequence[Any], keywords: Mapping[str, Any]) -> Sequence[Any]:
+        """Return the value of each parameter in one call. Raises TypeError for wrong arguments."""
+        if len(args) == len(self._signature.parameters) and not keywords and not self._keywords:
+            return args
+        bound = self._signature.bind(*args, **keywords)
+        bound.apply_defaults()
+        return [*bound.arguments.values()]
+
+    def call_batch(self, rows: Sequence[Sequence[Any]]) -> list[Any]:
+        """Return a result or an exception for each row. Raises what fails the whole batch."""
+        self.set_up()
+        columns = [list(column) for column in zip(*rows, strict=True)]
+        count = len(columns) - len(self._keywords)
+        named = dict(zip(self._keywords, columns[count:], strict=True))
+        return results_of_batch(_completed(self.__wrapped__(*columns[:count], **named)), len(rows))
+
+
+def _served(function: Callable[..., Any], setup: Any, settings: tuple[int, float, int]) -> Served:
+    return Served(function, setup, FunctionSettings(*settings))
+
+
+def _completed(result: Any) -> Any:
+    return nesting.library().completed(result) if type(result) is CoroutineType else result
+
+
+def results_of_batch(results: Any, calls: int) -> list[Any]:
+    """Return what a batch function has returned as a list. Raises BadMessageError."""
+    if isinstance(results, (str, bytes, Mapping, Set)) or not hasattr(results, "__len__"):
+        raise BadMessageError(
+            f"a batch of {calls} requests gave a {type(results).__name__}: return a list of results"
+        )
+    if hasattr(results, "columns"):  # its length is that of its rows, but its items are not these
+        raise BadMessageError(f"a batch of {calls} requests gave a table: return a list of its rows")
+    if len(given := list(results)) != calls:
+        raise BadMessageError(f"a batch of {calls} requests gave {len(given)} results")
+    return given
+
+
+def with_settings(
+    function: Any,
+    batch_size: int | None = None,
+    batch_wait_s: float | None = None,
+    setup: Callable[[], object] | None = None,
+    replicas: int | None = None,
+) -> Any:
+    """Return a function with these settings of `Client.function`, or as it is without any.
+
+    Raises BadMessageError.
+    """
+    if batch_size is None and batch_wait_s is None and setup is None and replicas is None:
+        return function
+    if not callable(function):
+        raise BadMessageError(
+            "batch_size, batch_wait_s, setup and replicas belong to the code: give the Python function"
+        )
+    if isinstance(function, Served):  # these settings take the place of its others
+        function = function.__wrapped__
+    if batch_size is not None:
+        _check_number("batch_size", batch_size, int, 1, MAX_BATCH_SIZE)
+        _check_takes_batches(function)
+    if batch_wait_s is not None:
+        _check_number("batch_wait_s", batch_wait_s, (int, float), 0, MAX_BATCH_WAIT_S)
+        if batch_size is None:
+            raise BadMessageError("batch_wait_s is the time to fill a batch: give batch_size, too")
+    if setup is not None:
+        _check_setup(setup)
+    if replicas is not None:
+        _check_number("replicas", replicas, int, 1, MAX_REPLICAS)
+        if setup is None:
+            raise BadMessageError("replicas is the number of executors that run setup: give setup, too")
+    replicas = 0 if setup is None else replicas or 1
+    return Served(function, setup, FunctionSettings(batch_size or 0, float(batch_wait_s or 0), replicas))
+
+
+def _check_number(name: str, value: Any, kind: Any, least: int, most: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, kind) or not least <= value <= most:
+        number = "a whole number" if kind is int else "seconds"
+        raise BadMessageError(f"{name} = {value!r} is not allowed: give {number} from {least} to {most}")
+
+
+def _is_generator(function: Any) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _check_takes_batches(function: Callable[..., Any]) -> None:
+    if _is_generator(function):
+        raise BadMessageError("a generator cannot have batch_size: return a list with a result for each item")
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except ValueError:  # some built-in functions have no signature
+        parameters = {}.values()
+    if not parameters or any(each.kind in _VARIADIC for each in parameters):
+        raise BadMessageError(
+            "a function with batch_size gets a list for each parameter: give it at least one, and neither "
+            "*args nor **kwargs"
+        )
+
+
+def _check_setup(setup: Any) -> None:
+    if not callable(setup):
+        raise BadMessageError(
+            f"setup is a {type(setup).__name__}: give a function without calling it, as in setup=load_model"
+        )
+    if _is_generator(setup):
+        raise BadMessageError(
+            "setup is a generator, so its code would not run: give a function without yield"
+        )
+    try:
+        inspect.signature(setup).bind()
+    except ValueError:  # some built-in functions have no signature
+        return
+    except TypeError as error:
+        raise BadMessageError(f"setup gets no arguments ({error}): use functools.partial") from None

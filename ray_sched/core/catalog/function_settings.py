@@ -1,0 +1,100 @@
+"""The settings with which a function is registered: its batches, and the replicas that its `setup` has.
+
+The Scheduler stores those of functions with a public name. A private function has them in its name, which
+each call and each pin carries. So they need no registry, and outlast every restart.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from ray_sched.errors import BadMessageError
+
+SETTINGS: Final = "ray_sched/function_settings"
+"""The key of a JSON object with the settings of each public function that has any."""
+MAX_BATCH_SIZE: Final = 10_000
+MAX_BATCH_WAIT_S: Final = 3600
+MAX_REPLICAS: Final = 1000
+
+_MARK: Final = "~"
+"""`GENERATED_MARK` of `registry.py`, which needs this module through the table of executors."""
+_VERSION: Final = f"{_MARK}v"
+_PRIVATE: Final = re.compile(r"b(\d{1,5})w(\d{1,10})r(\d{1,4})p(\w+)", re.ASCII)
+
+
+class FunctionSettings(NamedTuple):
+    batch_size: int = 0
+    """0 if the function takes no batches."""
+    batch_wait_s: float = 0.0
+    replicas: int = 0
+    """0 if it has no `setup`."""
+    version: int = 0
+    """For a public function with `setup`: when its present code was registered, in Unix microseconds."""
+    digest: str = ""
+    """The hash of that code."""
+    program: str = ""
+    """The id of the program to which a private function belongs."""
+
+
+NO_SETTINGS: Final = FunctionSettings()
+
+
+def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> FunctionSettings:
+    """Return the settings that a message has. Raises BadMessageError."""
+    if batch_size > MAX_BATCH_SIZE or replicas > MAX_REPLICAS or not 0 <= batch_wait_s <= MAX_BATCH_WAIT_S:
+        raise BadMessageError(
+            f"function {function[:100]!r}: the limits are {MAX_BATCH_SIZE} for batch_size, "
+            f"{MAX_BATCH_WAIT_S} for batch_wait_s, and {MAX_REPLICAS} for replicas"
+        )
+    return FunctionSettings(batch_size, batch_wait_s, replicas)
+
+
+def private_name(name: str, settings: FunctionSettings) -> str:
+    """Return a generated name with the settings in it."""
+    size, wait_us = settings.batch_size, round(settings.batch_wait_s * 1e6)
+    return f"{name}{_MARK}b{size}w{wait_us}r{settings.replicas}p{settings.program}"
+
+
+@lru_cache(maxsize=4096)
+def settings_in(name: str) -> FunctionSettings:
+    """Return the settings in the name of a private function; `NO_SETTINGS` for all other names."""
+    found = _PRIVATE.fullmatch(name.rpartition(_MARK)[2]) if _MARK in name else None
+    if found is None:
+        return NO_SETTINGS
+    size, wait_us, replicas = map(int, found.groups()[:3])
+    return FunctionSettings(
+        min(size, MAX_BATCH_SIZE), wait_us / 1e6, min(replicas, MAX_REPLICAS), program=found[4]
+    )
+
+
+def pin_name(function: str, settings: FunctionSettings) -> str:
+    """Return the name under which a function with `setup` is pinned. Each version has its own, so that the
+    old one can serve while the new one loads."""
+    return f"{function}{_VERSION}{settings.version}" if settings.version else function
+
+
+def function_of_pin(pin: str) -> str:
+    """Return the function that `pin_name` was given; "" for the pin of a DAG's function."""
+    function, mark, version = pin.rpartition(_VERSION)
+    if mark and version.isdigit():
+        return function
+    return pin if settings_in(pin).replicas else ""
+
+
+def to_stored(settings: Mapping[str, FunctionSettings]) -> bytes:
+    return json.dumps({name: each._asdict() for name, each in settings.items()}).encode()
+
+
+def from_stored(stored: bytes | None) -> dict[str, FunctionSettings]:
+    """Return the settings by function in the value of `SETTINGS`. Raises BadMessageError."""
+    try:
+        return {
+            name: FunctionSettings(*[type(zero)(each[key]) for key, zero in NO_SETTINGS._asdict().items()])
+            for name, each in json.loads(stored or b"{}").items()
+        }
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise BadMessageError(f"{type(error).__name__}: {error}") from error

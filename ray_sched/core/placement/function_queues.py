@@ -1,0 +1,187 @@
+"""When do the calls of a function with batches or `setup` leave the queue, and for which executor?
+
+Such a function has queues of its own, so its calls delay no others while it loads, or while a batch fills.
+
+1. A batch has the calls that wait when an executor gets room, in the order of the queue. They may be of any
+   clients, but have one depth, one time limit and one consistency.
+2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
+3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
+4. A function with `setup` goes only to executors that have it ready (`replicas.py`).
+5. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
+from ray_sched.core.placement.choice import Choice
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.replicas import MAX_DEATHS, Replicas, ReplicasWanted
+from ray_sched.errors import NoResourcesError
+
+MAX_BATCH_BYTES: Final = 1 << 24
+"""Calls with so many bytes of arguments in their message are not joined by a further one."""
+
+
+class Taken(NamedTuple):
+    """Calls that have left their queue."""
+
+    calls: list[Call]
+    executor: Executor
+    pin: str
+    is_batch: bool
+
+
+class FunctionQueues:
+    """`bytes_of` returns the size of a call's arguments. `is_short` says whether the executor that is
+    reserved for short calls may run one."""
+
+    def __init__(
+        self,
+        config: Config,
+        waiting: WaitingCalls,
+        executors: ExecutorTable,
+        choice: Choice,
+        bytes_of: Callable[[Call], int],
+        is_short: Callable[[Call, str], bool],
+    ) -> None:
+        self.replicas = Replicas(executors)
+        self.due_at = math.inf
+        """When the next batch has waited for long enough."""
+        self._waiting = waiting
+        self._executors = executors
+        self._choice = choice
+        self._bytes_of = bytes_of
+        self._is_short = is_short
+        self._size_in_dags = config.executor.batch_size
+        self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
+        self._passed = 0
+        """How often other calls were sent since one of these."""
+
+    def has_settings(self, function: str) -> bool:
+        settings = self.replicas.settings_of(function)
+        return bool(settings.batch_size or settings.replicas)
+
+    def queue_for(self, call: Call, kind: str, now: float) -> FunctionQueue | None:
+        """Return the queue of a function's call; None if it waits in a usual one."""
+        header = call.header
+        settings, is_batching = (
+            self.replicas.settings_of(header.name),
+            header.is_step and header.fields.step.batching,
+        )
+        if not (settings.batch_size or settings.replicas or is_batching):
+            return None
+        if settings.replicas:
+            self.replicas.on_call(header.name, kind, now)
+        key = FunctionKey(header.name, kind)
+        if settings.batch_size or is_batching:
+            is_alone = bool(call.failures or header.fields.repetition)
+            limit_ms, consistency = header.options.time_limit_ms, header.fields.consistency
+            key = FunctionKey(header.name, kind, is_batching, is_alone, limit_ms, consistency)
+        queue = self._waiting.by_function.get(key) or FunctionQueue(key)
+        queue.has_setup = bool(settings.replicas)
+        return queue
+
+    def take(self, other: Call | None, now: float) -> Taken | None:
+        """Take the calls whose turn it is. `other` is the call that would be sent otherwise."""
+        self.due_at, queues = math.inf, self._waiting.by_function
+        found: tuple[tuple[int, int], FunctionQueue, Executor, str] | None = None
+        for queue in queues.values():
+            rank = _rank(queue.first())
+            if (found is None or rank > found[0]) and (place := self._place_for(queue, now)) is not None:
+                found = rank, queue, *place
+        if found is None or (other is not None and self._passed < _turns_before(found[0], _rank(other))):
+            self._passed += other is not None
+            return None
+        _, queue, executor, pin = found
+        self._passed = 0
+        queues[queue.key] = queues.pop(queue.key)  # the others come next
+        if size := self._size_of(queue):
+            return Taken(self._take_batch(queue, size), executor, pin, True)
+        most = self._choice.share_of(executor, self._executors.usual_us(queue.key.function), queue.count)
+        return Taken(self._waiting.take(queue, queue.first(), most), executor, pin, False)
+
+    def _size_of(self, queue: FunctionQueue) -> int:
+        """Return the size of a full batch; 0 if the function takes none."""
+        size = self.replicas.settings_of(queue.key.function).batch_size
+        size = size or (self._size_in_dags if queue.key.is_batching else 0)
+        return min(size, 1) if queue.key.is_alone else size
+
+    def _place_for(self, queue: FunctionQueue, now: float) -> tuple[Executor, str] | None:
+        """Return the executor that may get calls of a queue now, and the pin that they need."""
+        name, kind, table = queue.key.function, queue.kind, self._executors
+        settings, is_small = self.replicas.settings_of(name), queue.count < self._size_of(queue)
+        if is_small and settings.batch_wait_s and now < (due_at := queue.oldest_at + settings.batch_wait_s):
+            self.due_at = min(self.due_at, due_at)
+            return None
+        pin, candidates = "", table.room[kind].available.items
+        if settings.replicas:
+            pin, candidates = self.replicas.ready(name, kind)
+        elif table.deep_room:
+            may_reserve = queue.deepest > 0 or self._is_short(queue.first(), kind)
+            deep = [
+                each
+                for each in table.deep_room
+                if each.kind == kind and (may_reserve or not each.is_reserved)
+            ]
+            candidates = candidates + deep
+        able = [
+            each
+            for each in candidates
+            if (each.has_room or (each in table.deep_room and queue.deepest >= each.least_depth))
+            and not (is_small and each.batch_runs)
+        ]
+        if (executor := self._choice.least_busy(name, able)) is None:
+            return None
+        if pin and all(each is executor or each.runs for each in candidates):
+            self.replicas.on_all_busy(name, kind, now)
+        return executor, pin
+
+    def _take_batch(self, queue: FunctionQueue, size: int) -> list[Call]:
+        calls: list[Call] = []
+        depth, room = queue.deepest, self._max_bytes
+        while len(calls) < size and queue.deepest == depth:
+            room -= self._bytes_of(call := queue.first())
+            if calls and room < 0:
+                break
+            calls += self._waiting.take(queue, call, 1)
+        return calls
+
+    # --- at each heartbeat ---
+
+    def wanted(self, now: float) -> ReplicasWanted | None:
+        """As `Replicas.wanted`."""
+        for queue in self._waiting.by_function.values():  # it may have got a `setup` since its calls came
+            if self.replicas.settings_of(queue.key.function).replicas:
+                self.replicas.on_call(queue.key.function, queue.kind, now)
+        return self.replicas.wanted(lambda name, kind: self._waiting.number.get((False, name, kind), 0), now)
+
+    def take_hopeless(self) -> Iterator[tuple[Call, NoResourcesError]]:
+        """Take the calls of functions whose `setup` ends its executors."""
+        queues = [*self._waiting.by_function.values()]
+        hopeless = {each.key[:2] for each in queues if self.replicas.take_hopeless(*each.key[:2])}
+        for queue in [each for each in queues if each.key[:2] in hopeless]:
+            error = NoResourcesError(
+                f"the setup of {queue.key.function!r} has ended {MAX_DEATHS} or more executors in a row: it "
+                "crashes, needs more memory, or takes longer than executor.load_timeout_s"
+            )
+            yield from ((call, error) for call in self._take_all(queue))
+
+    def _take_all(self, queue: FunctionQueue) -> Iterable[Call]:
+        while queue.count:
+            yield from self._waiting.take(queue, queue.first(), 1)
+
+
+def _rank(call: Call) -> tuple[int, int]:
+    return call.header.depth, call.header.priority
+
+
+def _turns_before(rank: tuple[int, int], other: tuple[int, int]) -> int:
+    """Return how many calls of the usual queues are sent before one of this rank."""
+    return 0 if rank > other else 1 if rank == other else LOW_PRIORITY_TURN - 1

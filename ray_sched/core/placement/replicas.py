@@ -1,0 +1,212 @@
+"""How many executors keep a function with `setup` ready, and which version gets its calls?
+
+1. A public function has its `replicas` from its registration on. A private one has them from its first call
+   until its program ends, or until a later function of that name has replaced it for `IDLE_S`.
+2. It gets further replicas while its waiting calls would take longer than loading. These go only to executors
+   without such a function, unless it loads within `QUICK_US`. One leaves if it was not needed for `IDLE_S`.
+3. New code is loaded on one executor first, and the old version serves until that one is ready.
+4. If loading has ended `MAX_DEATHS` executors in a row, the waiting calls fail. Only a new call tries again.
+
+The Policy gets the numbers as a complete state, and chooses the executors (`core/pins`). Nothing here is
+stored: a restarted Ingress finds the private functions in the statuses of the executors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from ray_sched.core.catalog.function_settings import (
+    FunctionSettings,
+    function_of_pin,
+    pin_name,
+    settings_in,
+)
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.wire.kinds import CPU
+
+IDLE_S: Final = 60.0
+LINGER_S: Final = 2.0
+"""A private function stays so long after a call although its program has ended: more jobs may follow."""
+QUICK_US: Final = 1_000_000
+MAX_DEATHS: Final = 2
+
+Key = tuple[str, str]
+"""The name of a function or of its pin, and a kind of executor."""
+
+
+class ReplicasWanted(NamedTuple):
+    """What the Ingress tells the Policy."""
+
+    numbers: Mapping[Key, int]
+    """By pin."""
+    busy: frozenset[Address] = frozenset()
+    """Executors that would not begin to load at once."""
+    loading: frozenset[Address] = frozenset()
+    """Executors that run a `setup`."""
+
+
+@dataclass
+class _Use:
+    called_at: float
+    extra: int = 0
+    """Replicas beyond those of the settings."""
+    all_busy_at: float = 0.0
+    """When the last replica was needed."""
+    failed_for: tuple[str, int] = "", 0
+    """The pin, and its deaths, when calls last failed because of them."""
+
+
+class Replicas:
+    """The settings of functions in the Ingress, and the replicas that follow from them and from the calls."""
+
+    def __init__(self, executors: ExecutorTable) -> None:
+        self.public: Mapping[str, FunctionSettings] = {}
+        self.kinds: Mapping[str, str] = {}
+        """The kinds of executors with which functions were registered."""
+        self.is_running: Callable[[str], bool] = lambda program: True
+        self.is_due = False
+        """Whether `wanted` should be asked before the next heartbeat."""
+        self._executors = executors
+        self._uses: dict[Key, _Use] = {}
+        self._earlier: dict[Key, str] = {}
+        """By function: the pin that has served last."""
+
+    def settings_of(self, function: str) -> FunctionSettings:
+        return self.public.get(function) or settings_in(function)
+
+    def learn(self, public: Mapping[str, FunctionSettings], kinds: Mapping[str, str]) -> None:
+        self.is_due |= public != self.public
+        self.public, self.kinds = public, kinds
+
+    def on_call(self, function: str, kind: str, now: float) -> None:
+        if (use := self._uses.get((function, kind))) is None:
+            self._uses[function, kind], self.is_due = _Use(now), True
+        else:
+            use.called_at = now
+
+    def on_all_busy(self, function: str, kind: str, now: float) -> None:
+        """A call was sent while no other replica was idle."""
+        if (use := self._uses.get((function, kind))) is not None:
+            use.all_busy_at = now
+
+    def ready(self, function: str, kind: str) -> tuple[str, list[Executor]]:
+        """Return the pin that gets a function's calls, and the executors that have it."""
+        pin = pin_name(function, self.settings_of(function))
+        holders = self._holders(pin, kind)
+        if holders:
+            self._earlier[function, kind] = pin
+        elif earlier := self._earlier.get((function, kind)):
+            return earlier, self._holders(earlier, kind)
+        return pin, holders
+
+    def _holders(self, pin: str, kind: str) -> list[Executor]:
+        return [
+            each for each in self._executors.functions.get(pin, ()) if each.takes_runs and each.kind == kind
+        ]
+
+    def take_hopeless(self, function: str, kind: str) -> bool:
+        """Return whether the waiting calls of a function have to fail: see rule 4."""
+        pin, use = pin_name(function, self.settings_of(function)), self._uses.get((function, kind))
+        deaths = self._executors.setup_deaths.get(pin, 0)
+        if use is None or deaths < MAX_DEATHS or (pin, deaths) == use.failed_for:
+            return False
+        use.failed_for = pin, deaths
+        return not self.ready(function, kind)[1]
+
+    def wanted(self, waiting: Callable[[str, str], int], now: float) -> ReplicasWanted | None:
+        """Return the pins that are needed; None if there are none, and no executor has one.
+
+        `waiting` returns how many calls of a function wait for a kind of executor.
+        """
+        self.is_due = False
+        table, numbers = self._executors, dict[Key, int]()
+        has_pins = self._find_pinned(now)
+        for name, settings in self.public.items():
+            if settings.replicas:
+                self._uses.setdefault((name, self.kinds.get(name, CPU)), _Use(now)).called_at = now
+        self._forget_unused(waiting, now)
+        for (name, kind), use in self._uses.items():
+            numbers.update(self._numbers(name, kind, use, waiting(name, kind), now))
+        if not numbers and not has_pins:
+            return None
+        executors = [each for pool in table.reporting.values() for each in pool]
+        return ReplicasWanted(
+            numbers,
+            frozenset(each.address for each in executors if each.is_late or each.least_depth),
+            frozenset(each.address for each in executors if each.loading),
+        )
+
+    def _find_pinned(self, now: float) -> bool:
+        """Take over the pins from before a restart. Return whether an executor has any."""
+        pins = {pin: function for pin in self._executors.functions if (function := function_of_pin(pin))}
+        for pin, function in pins.items():
+            program = settings_in(function).program
+            for key in {(function, each.kind) for each in self._executors.functions[pin] if each.reported}:
+                if key not in self._earlier and (not program or self.is_running(program)):
+                    self._earlier[key] = pin
+                    self._uses.setdefault(key, _Use(now))
+        known = {*pins, *(pin_name(name, self.settings_of(name)) for name, _ in self._uses)}
+        self._executors.keep_setups(known)
+        self._earlier = {key: pin for key, pin in self._earlier.items() if pin in pins}
+        return bool(pins)
+
+    def _forget_unused(self, waiting: Callable[[str, str], int], now: float) -> None:
+        latest = {_family(key): key for key, _ in sorted(self._uses.items(), key=lambda e: e[1].called_at)}
+        for key, use in [*self._uses.items()]:
+            settings, idle_s = self.settings_of(key[0]), 0.0 if waiting(*key) else now - use.called_at
+            if not settings.program:
+                keep_s = IDLE_S
+            elif self.is_running(settings.program):
+                keep_s = math.inf if latest[_family(key)] == key else IDLE_S
+            else:
+                keep_s = LINGER_S
+            if not settings.replicas or idle_s >= keep_s:
+                del self._uses[key]
+
+    def _numbers(
+        self, name: str, kind: str, use: _Use, waiting: int, now: float
+    ) -> Iterator[tuple[Key, int]]:
+        settings = self.settings_of(name)
+        pin, (serving, holders) = pin_name(name, settings), self.ready(name, kind)
+        is_deadly = self._executors.setup_deaths.get(pin, 0) >= MAX_DEATHS
+        if is_deadly:
+            number = len(holders) * (serving == pin) if holders else int(waiting > 0)
+        elif serving != pin and holders:
+            number = 1
+        else:
+            if len(holders) >= settings.replicas + use.extra:
+                self._scale(pin, use, holders, self._work_us(name, holders, waiting, now), now)
+            elif use.extra and now - use.all_busy_at >= IDLE_S:
+                use.extra = 0
+            number = settings.replicas + use.extra
+        if serving != pin and holders:
+            yield (serving, kind), len(holders)
+        if number:
+            yield (pin, kind), number
+
+    def _work_us(self, name: str, holders: list[Executor], waiting: int, now: float) -> float:
+        """Return the run time of the waiting calls. Executors report none above a second."""
+        if not waiting:
+            return 0.0
+        so_far_s = min((now - each.sent_at) / len(each.runs) if each.runs else 0.0 for each in holders)
+        return waiting * max(self._executors.run_us.get(name, 0), so_far_s * 1e6)
+
+    def _scale(self, pin: str, use: _Use, holders: list[Executor], work_us: float, now: float) -> None:
+        load_us = max(1, self._executors.setup_us.get(pin, 0))
+        if pin in self._executors.setup_us and work_us > load_us * len(holders):
+            others = [each for each in self._executors.reporting[holders[0].kind] if each not in holders]
+            spare = sum(load_us < QUICK_US or not each.setups for each in others)
+            use.extra += min(spare, math.ceil(work_us / load_us) - len(holders))
+            use.all_busy_at = now
+        elif use.extra and now - use.all_busy_at >= IDLE_S:
+            use.extra, use.all_busy_at = use.extra - 1, now
+
+
+def _family(key: Key) -> tuple[str, str, str]:
+    """Return what the versions of a private function have in common."""
+    return key[0].partition(GENERATED_MARK)[0], settings_in(key[0]).program, key[1]

@@ -1,0 +1,95 @@
+"""Functions with batches or `setup`, without a group."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from typing import Any
+
+import pytest
+
+from ray_sched.client.functions import plain
+from ray_sched.code import served
+from ray_sched.code.served import results_of_batch, with_settings
+from ray_sched.code.signatures import signature_of
+from ray_sched.core.catalog import function_settings
+from ray_sched.core.catalog.function_settings import NO_SETTINGS, FunctionSettings
+from ray_sched.errors import BadMessageError
+
+
+def lengths(texts: list[str]) -> list[int | ValueError]:
+    """Count characters."""
+    return [len(text) or ValueError("empty") for text in texts]
+
+
+def items(texts: list[str]) -> Any:
+    yield from texts
+
+
+@pytest.mark.parametrize(
+    ("function", "settings", "text"),
+    [
+        (lengths, {"batch_size": 0}, "batch_size = 0 is not allowed: give a whole number from 1 to 10000"),
+        (lengths, {"batch_size": True}, "batch_size = True is not allowed"),
+        (lengths, {"batch_size": 2, "batch_wait_s": float("nan")}, "batch_wait_s = nan is not allowed"),
+        (lengths, {"batch_wait_s": 1}, "give batch_size, too"),
+        (lengths, {"replicas": 2}, "give setup, too"),
+        (lengths, {"setup": print, "replicas": 0}, "replicas = 0 is not allowed"),
+        (lengths, {"setup": {}}, "without calling it"),
+        (lengths, {"setup": lengths}, "setup gets no arguments"),
+        (lengths, {"setup": items}, "setup is a generator"),
+        (items, {"batch_size": 2}, "a generator cannot have batch_size"),
+        (lambda: [], {"batch_size": 2}, "give it at least one"),
+        (lambda *texts: [], {"batch_size": 2}, r"neither \*args"),
+    ],
+)
+def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], text: str) -> None:
+    with pytest.raises(BadMessageError, match=text):
+        with_settings(function, **settings)
+
+
+def test_a_batch_function_looks_like_one_for_a_single_item() -> None:
+    one = pickle.loads(pickle.dumps(with_settings(lengths, batch_size=4)))
+    assert one("abc") == one(texts="abc") == 3
+    with pytest.raises(ValueError, match="empty"):
+        one("")
+    described = json.loads(signature_of(plain(one)))
+    assert (described["text"], described["doc"]) == ("(texts: str) -> int", "Count characters.")
+
+
+@pytest.mark.parametrize("results", ["ab", b"ab", {1: 2, 3: 4}, {1, 2}, None, iter([1, 2])])
+def test_results_without_an_order_of_items_are_refused(results: Any) -> None:
+    with pytest.raises(BadMessageError, match="return a list of results"):
+        results_of_batch(results, 2)
+
+
+def test_a_failed_setup_runs_again_after_a_pause_and_then_never_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    outcomes, now = [None, OSError("down")], 0.0
+    monkeypatch.setattr(served.time, "monotonic", lambda: now)
+
+    def connect() -> None:
+        if error := outcomes.pop():
+            raise error
+
+    function = with_settings(abs, setup=connect)
+    for _ in range(2):
+        with pytest.raises(OSError, match="down"):
+            function(-1)
+    now = served.SETUP_PAUSE_S
+    assert [function(-1), function(-2)] == [1, 2]
+
+
+def test_settings_are_read_back_from_names_and_from_the_store() -> None:
+    private, public = FunctionSettings(32, 0.005, 2, program="ab12"), FunctionSettings(0, 0.0, 1, 17, "ff")
+    name = function_settings.private_name("f~12", private)
+    assert function_settings.settings_in(name) == private
+    assert function_settings.settings_in("b1w1r1p1") == function_settings.settings_in("f~12") == NO_SETTINGS
+    pins = [function_settings.pin_name(name, private), function_settings.pin_name("g", public), "g", "f~12"]
+    assert [*map(function_settings.function_of_pin, pins)] == [name, "g", "", ""]
+    assert function_settings.from_stored(function_settings.to_stored({"g": public})) == {"g": public}
+    assert function_settings.from_stored(None) == {}
+    for wrong in b"[]", b"\xff", b'{"g": {}}':
+        with pytest.raises(BadMessageError):
+            function_settings.from_stored(wrong)
