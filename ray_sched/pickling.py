@@ -30,7 +30,7 @@ References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
 _CLOUDPICKLE: Final = cloudpickle.Pickler.__module__
 _CACHED: Final = type(functools.cache(len))
-_WRAPPED: Final = ("", ".__wrapped__", ".function")
+_WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
 executors_python: str | None = None

@@ -25,17 +25,25 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, overload
 
 from ray_sched.client import tracing
-from ray_sched.client.client import Client, _AnyResult, _Decorator, _FunctionOptions
+from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, connect, reconnect
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, open_sessions
+from ray_sched.client.uploads.function_maker import (
+    AnyResult,
+    BatchDecorator,
+    BatchOptions,
+    Decorator,
+    FunctionOptions,
+)
 from ray_sched.client.uploads.registration import Snapshot, qualified_name
 from ray_sched.code import sources
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
+from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, TimedOutError
 from ray_sched.runtime import nesting
@@ -56,13 +64,20 @@ CHECK_S: Final = 60.0
 """A version from further in the future than this does not count: its machine's clock was wrong."""
 
 
-class _Settings(_FunctionOptions, Changes, total=False):
+class _Settings(FunctionOptions, Changes, total=False):
     """What `function` takes."""
+
+
+class _BatchSettings(BatchOptions, Changes, total=False):
+    """The same with `batch_size`."""
+
+
+_OF_CODE: Final = ("batch_size", "batch_wait_s", "setup", "replicas")
 
 
 @overload
 def function(
-    function: Callable[..., _AnyResult], /, **options: Unpack[_Settings]
+    function: Callable[..., AnyResult], /, **options: Unpack[_Settings]
 ) -> RemoteFunction[..., Any]: ...
 
 
@@ -83,7 +98,17 @@ def function(function: Callable[P, R], /, **options: Unpack[_Settings]) -> Remot
 
 
 @overload
-def function(**options: Unpack[_Settings]) -> _Decorator: ...
+def function(**options: Unpack[_Settings]) -> Decorator: ...
+
+
+@overload
+def function(*, batch_size: int, **options: Unpack[_BatchSettings]) -> BatchDecorator: ...
+
+
+@overload
+def function(
+    function: Callable[..., Any], /, *, batch_size: int, **options: Unpack[_BatchSettings]
+) -> RemoteFunction[..., Any]: ...
 
 
 def function(function: Any = None, /, **options: Any) -> Any:
@@ -108,10 +133,12 @@ def function(function: Any = None, /, **options: Any) -> Any:
         send_mail.enqueue(17)
         ```
     """
-    if unknown := options.keys() - _Settings.__annotations__.keys():
-        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(_Settings.__annotations__)}")
+    known = dict.fromkeys([*_Settings.__annotations__, *_OF_CODE])
+    if unknown := options.keys() - known.keys():
+        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
+    of_code = {name: options.pop(name, None) for name in _OF_CODE}
     changes: Any = {name: value for name, value in options.items() if name in Changes.__annotations__}
-    settings = {name: value for name, value in options.items() if name in _FunctionOptions.__annotations__}
+    settings = {name: value for name, value in options.items() if name in FunctionOptions.__annotations__}
     of_calls = DEFAULTS.changed(changes) if changes else DEFAULTS
     check_consistency(settings.get("consistency", "normal"))
 
@@ -121,7 +148,9 @@ def function(function: Any = None, /, **options: Any) -> Any:
             raise BadMessageError(f"{decorated!r} is a remote function already: use its method `options`")
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
-        declaration = _Declaration(decorated, {**settings, "name": name}, of_calls, time.time())
+        declaration = _Declaration(
+            with_settings(decorated, **of_code), {**settings, "name": name}, of_calls, time.time()
+        )
         return DeclaredFunction(declaration)
 
     return declare if function is None else declare(function)
@@ -295,6 +324,8 @@ class _Declaration:
         if self.is_in_module() and not own_modules.is_own(self.function.__module__):
             # Executors have the installed module. With this name, pickle refers to the function there.
             self.function.__qualname__ = f"{self.decorated.__qualname__}.function"
+            if isinstance(self.function, Served):
+                self.function.__wrapped__.__qualname__ = f"{self.decorated.__qualname__}.function.__wrapped__"
         _write(client, name, own)
         try:
             client.function(self.function, **self.settings)

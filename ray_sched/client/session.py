@@ -186,8 +186,10 @@ class Session:
                 self._kvs.put_expiring(key, body, EXPIRES_S)
                 timeout_s += len(body) / SLOWEST_BYTES_PER_S
                 message = cb.Function(
-                    name=name, body=stored_at(key), signature=message.signature, kind=message.kind
-                )
+                    name=name, body=stored_at(key), signature=message.signature, kind=message.kind,
+                    batch_size=message.batch_size, batch_wait_s=message.batch_wait_s,
+                    replicas=message.replicas,
+                )  # fmt: skip
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
         if is_constant:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ray_sched.core.pins.events import Pin
 from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, ToAdd
 
 Send = tuple[str, int, str, bytes]
@@ -67,6 +68,7 @@ Event = (
     | ExecutorTimedOut
     | ExecutorBusy
     | CallsWaiting
+    | ReplicasWanted
     | SendsBlocked
     | SendsResumed
     | PinAnswered

@@ -32,6 +32,7 @@ from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
 from ray_sched.core.stats.history import Ring
@@ -143,6 +144,9 @@ class CallHandler:
             config, self.table, load_policy(config.policy), choices, rng.getrandbits(63), time.time() - now
         )
         self._dispatcher = owner.dispatcher
+        self._functions = owner.dispatcher.functions
+        self._functions.replicas.is_running = self.programs.is_running
+        self._wants_replicas = False
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._dispatcher.to_add[kind] = ""  # until the Policy says more
         self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
@@ -170,6 +174,7 @@ class CallHandler:
             self.jobs.due_at,
             self.owner.due_at(),
             ahead[0][0] if ahead and self.waiting_calls else math.inf,
+            self._functions.due_at if self._dispatcher.waiting.by_function else math.inf,
         )
 
     # --- effects ---
@@ -214,6 +219,8 @@ class CallHandler:
             self._outside.remove(effects.removals.pop())
         if not self._reported and (self.waiting_calls or self._dispatcher.sent != self._sent_before):
             self._report_needed(now)  # the next heartbeat would be later
+        if self._functions.replicas.is_due and self.synced.is_set():
+            self._report_replicas(now)
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
@@ -245,6 +252,7 @@ class CallHandler:
         self.owner.tick(now)
         self.jobs.tick(now)
         self._report_needed(now)
+        self._report_replicas(now)
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
         for program in self.programs.dead(now):
@@ -286,6 +294,13 @@ class CallHandler:
         if needed != self._reported or (needed and repeats):
             self._events.add(CallsWaiting(needed), urgent=not self._reported)
             self._reported = needed
+
+    def _report_replicas(self, now: float) -> None:
+        """Tell the Policy which functions with `setup` need pins, for as long as there are any."""
+        wanted = self._functions.wanted(now)
+        if wanted is not None or self._wants_replicas:
+            self._events.add(wanted or ReplicasWanted({}), urgent=True)
+        self._wants_replicas = wanted is not None
 
     def on_supply(self, supply: Supply) -> None:
         """The Policy says how many executors there are, and whether further ones may start."""
@@ -370,7 +385,7 @@ class CallHandler:
                 self._dispatcher.arrivals.forget_dag(name)
             else:
                 plans[name] = plan_of(parse(cb.Dag, dag))
-        self._dispatcher.function_kinds = update.kinds
+        self._functions.replicas.learn(update.settings, update.kinds)
         self._dispatcher.codes.update(update.functions)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)

@@ -91,6 +91,10 @@ class Programs:
         """What the latest programs call themselves, also after their end, by their ids without the last
         character."""
 
+    def is_running(self, id: str) -> bool:
+        """Return whether a program has reported, and has neither ended nor been taken for dead."""
+        return id in self._known
+
     def reported(self, id: str, address: str, name: str, connection: int, now: float) -> None:
         known = self._known.get(id)
         if known is None:
