@@ -121,7 +121,7 @@ def test_waiting_for_a_call_with_the_same_lock_is_an_error_at_once(client):
     for way in ways:
         with pytest.raises(DeadlockError, match="'same'"):
             client.function(way).options(lock="same")().result()
-    later = client.function(lambda: inner.options(detached=True)(-5).id).options(lock="same")().result()
+    later = client.function(lambda: inner.enqueue(-5).id).options(lock="same")().result()
     assert client.future(later).result() == 5
 
 
