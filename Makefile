@@ -74,25 +74,22 @@ FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(METRICS_VENV)/.in
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
 
-.PHONY: prepare demo test test-all-others test-local test-metrics test-deploy test-containers test-machines test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test test-local test-metrics test-deploy test-containers test-machines test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
 
 prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
 
-# The tests with other versions of Ray run at the same time as all others, which use JOBS processes (tests/conftest.py).
-# They print their output when they end. ALSO names targets that follow them.
+# The tests with other versions of Ray follow all others, which use JOBS processes (tests/conftest.py). Beside these,
+# two slow cores cannot start a node within Ray's fixed 30 s.
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-all-others test-local test-metrics $(ALSO)
+	$(BIN)/python -m pytest -n $(JOBS) --ignore=$(TOUR) --ignore=$(PLAYED)
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-local test-metrics
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif
-
-# `+` makes its output appear at once.
-test-all-others:
-	+$(BIN)/python -m pytest -n $(JOBS) --ignore=$(TOUR) --ignore=$(PLAYED)
 
 # That version of Ray leaves files open.
 test-local: $(LOCAL_VENV)/.installed
@@ -106,7 +103,7 @@ NAMES := import importlib.metadata as m, re; print(*{re.match("[\w-]+", each)[0]
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev
-	$(MAKE) --no-print-directory --keep-going $(if $(ALSO),,--jobs=2) --output-sync=target test-containers test-machines
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-containers test-machines
 
 test-containers: $(FOR_CONTAINERS)
 	$(BIN)/python -m pytest --timeout=1200 --ignore=$(PLAYED)/test_machines.py $(PLAYED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-WAIT_S = 30.0
+WAIT_S = 90.0
 """Far more than anything takes on two slow cores that run other tests, too."""
 
 

@@ -11,6 +11,7 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -28,6 +29,7 @@ EXECUTOR_TIMEOUT_S = 7
 PROGRAM = f"""
 import sys, time, zlib
 from pathlib import Path
+from typing import Any
 import ray_sched
 from tests.guarantees.calls import note
 
@@ -250,10 +252,19 @@ def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, 
     assert [*map(outcome, [square.call(x, response_key=key) for x, key in enumerate(finished)])] == [
         *finished.values()
     ]
-    executor.suspend()
-    late = [square(x) for x in range(3000)]
-    eventually(late[-1].done, "the other executors take the rest", SLOW_S)
-    assert sum(future.running() for future in late if not future.done()) > 1
+    late: list[Any] = []
+
+    def has_several() -> bool:
+        """It gets several calls at once only if they are known to be short, as on a busy machine they may
+        not."""
+        executor.resume()
+        assert [*map(outcome, late)] == [x * x for x in range(len(late))]
+        executor.suspend()
+        late[:] = [square(x) for x in range(3000)]
+        eventually(late[-1].done, "the other executors take the rest", SLOW_S)
+        return sum(future.running() for future in late if not future.done()) > 1
+
+    eventually(has_several, "the suspended executor has several calls", SLOW_S)
     kill([executor])
     assert [*map(outcome, late)] == [x * x for x in range(3000)]
     assert {key: client.get(key) for key in finished} == finished

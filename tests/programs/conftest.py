@@ -21,6 +21,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A group with 3 executors that was started in a folder of its own. Returns its host."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path_factory.mktemp("state")))
+        patch.setenv("RAY_SCHED_SCHEDULER_EXECUTOR_TIMEOUT_S", "90")  # for a restart on a busy machine
         patch.chdir(tmp_path_factory.mktemp("up"))
         up = Up("--host", HOST, "--detach")
         assert up.wait() == 0, up.lines
