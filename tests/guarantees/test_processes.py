@@ -290,23 +290,63 @@ def test_all_processes_die(group: Group, client: Client, tmp_path: Path) -> None
         assert_kept(calls, expected)
 
 
+def enqueue_thirty(client: Client, folder: Path) -> list[str]:
+    """Return the ids of jobs of another program. They need its code and a value that it has shared."""
+    code = """
+padding, shared = bytes(2_000_000), client.share("job")
+write = client.function(lambda word, number: note(folder / word, number) and len(padding))
+for number in range(30):
+    note(folder / "ids", write.options(delay_s=number % 2).enqueue(shared, number).id)
+"""
+    run_program(code, folder)
+    return lines(folder / "ids")
+
+
+def assert_thirty_run(client: Client, folder: Path, ids: list[str]) -> None:
+    assert [outcome(client.future(id)) for id in ids] == [2_000_000] * 30
+    assert sorted(map(int, lines(folder / "job"))) == [*range(30)]
+
+
 def test_the_head_loses_its_journal(group: Group, client: Client, tmp_path: Path) -> None:
     ended, running, waiting = ended_running_waiting(client, tmp_path)
-    client.get(ended.futures["job"].id), client.get(ended.key)  # they are in the store
+    ids = enqueue_thirty(client, tmp_path)
     group.kill()
     shutil.rmtree(group.folder / "runtime")
     group.start()
-    lost = each("NotRunningError")
-    assert (running.let_end().outcomes(), running.runs()) == (lost | {"key": 2}, each(1) | {"key": 2})
-    assert (waiting.outcomes(), waiting.runs()) == (lost | {"key": 1}, each(0) | {"key": 1})
-    assert [outcome(client.future(name)) for name in (ended.futures["job"].id, ended.key)] == [1, 1]
-    assert ended.repeat_key(client) == 2
+    lost = {"plain": "NotRunningError"}
+    assert (running.let_end().outcomes(), running.runs()) == (each("ExecutorDiedError") | lost, each(1))
+    assert (waiting.outcomes(), waiting.runs()) == (each(1) | lost, each(1) | {"plain": 0})
+    assert_kept(ended, 1)
+    assert_thirty_run(client, tmp_path, ids)
+    assert outcome(client.retry(running.futures["job"].id)) == 2
 
 
-def test_down_ends_open_calls_with_an_error(group: Group, client: Client, tmp_path: Path) -> None:
-    _, running, waiting = ended_running_waiting(client, tmp_path, retries=1)
+def test_a_full_disk_refuses_jobs_and_loses_none(group: Group, client: Client, tmp_path: Path) -> None:
+    _, running, waiting = ended_running_waiting(client, tmp_path)
+    ingress, mark = group.actor("Ingress"), client.function(note)
+    limits = ingress.rlimit(psutil.RLIMIT_FSIZE)
+    ingress.rlimit(psutil.RLIMIT_FSIZE, (0, limits[1]))  # each write to a file fails
+    try:
+        assert running.let_end().outcomes() == each(1)
+        with pytest.raises(ray_sched.RefusedError, match="disk"):
+            mark.enqueue(tmp_path / "refused")
+        assert outcome(waiting.futures["plain"]) == outcome(mark(tmp_path / "plain")) == 1
+        assert waiting.runs() == each(0) | {"plain": 1}
+    finally:
+        ingress.rlimit(psutil.RLIMIT_FSIZE, limits)
+    assert (waiting.outcomes(), waiting.runs()) == (each(1), each(1))
+    assert outcome(mark.enqueue(tmp_path / "refused")) == 1
+
+
+def test_down_keeps_jobs_and_ends_other_calls(group: Group, client: Client, tmp_path: Path) -> None:
+    ended, running, waiting = ended_running_waiting(client, tmp_path, retries=1)
+    ids = enqueue_thirty(client, tmp_path)
     stopped = run("down", "--now", "--host", HOST)
     assert stopped.returncode == 0, stopped.stderr
     group.up.wait()
-    assert (running.outcomes(), running.runs()) == (each("ExecutorDiedError"), each(1))
-    assert (waiting.outcomes(), waiting.runs()) == (each("NoResourcesError"), each(0))
+    assert (running.runs(), waiting.runs(), lines(tmp_path / "job")) == (each(1), each(0), [])
+    group.start()
+    assert running.let_end().outcomes() == each("ExecutorDiedError") | {"job": 2}
+    assert waiting.outcomes() == each("NoResourcesError") | {"job": 1}
+    assert_kept(ended, 1)
+    assert_thirty_run(client, tmp_path, ids)
