@@ -12,6 +12,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client import tracing
+from ray_sched.client.calls import dask_graphs
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain
@@ -414,6 +415,12 @@ class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
         from ray_sched.client import joblib_backend
 
         return joblib_backend.config(self)
+
+    def __call__(self, graph: Any, keys: Any, /, **options: Any) -> Any:
+        """Compute keys of a graph of [Dask](dask.md). Dask calls this for `compute(scheduler=client)`."""
+        if self._is_shut_down:
+            raise RuntimeError("the client was shut down: connect again")
+        return dask_graphs.compute(self, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Close the client when all its calls are done, as every `concurrent.futures.Executor`.
