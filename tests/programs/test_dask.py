@@ -1,0 +1,231 @@
+"""Dask's collections with a client as their scheduler. Dask's synchronous scheduler has the right answers."""
+
+import concurrent.futures
+import glob
+import operator
+import os
+import pickle
+import shutil
+import signal
+import tempfile
+import threading
+import time
+
+import dask
+import dask.array as da
+import dask.bag as db
+import numpy as np
+import partd
+import pytest
+
+import ray_sched
+from ray_sched.client.calls import dask_graphs
+from ray_sched.errors import BadMessageError
+from tests.programs.conftest import HOST
+from tests.programs.test_files import CONNECT, PACKAGES
+from tests.programs.test_pipelines import results_here
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def client(group):
+    with ray_sched.connect(group) as client:
+        yield client
+
+
+def test_arrays(client):
+    x = da.from_array(np.arange(360_000.0).reshape(600, 600), chunks=200)
+    arrays = (x + x.T).sum(), x.rechunk((600, 100))[::7].mean(axis=0), x @ x, x, x.map_blocks(lambda b: -b)
+    computed = dask.compute(*arrays, scheduler=client)
+    for ours, right in zip(computed, dask.compute(*arrays, scheduler="sync"), strict=True):
+        np.testing.assert_array_equal(ours, right, strict=True)
+    assert x.sum().compute(scheduler=client) == x.sum().compute(scheduler="sync")
+
+
+def test_persist_and_the_configured_scheduler(client):
+    with dask.config.set(scheduler=client):
+        pids = da.zeros(40_000, chunks=10_000).map_blocks(lambda block: block + os.getpid()).persist()
+        assert (pids - pids.mean()).sum().compute() == pytest.approx(0)
+    assert all(type(block) is np.ndarray and block[0] != os.getpid() for block in pids.dask.values())
+
+
+@pytest.mark.parametrize("shuffle", [None, "tasks"])
+def test_bags(client, shuffle, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    numbers = db.from_sequence(range(200), npartitions=5).map(lambda x: x * x).filter(lambda x: x % 3)
+    groups = numbers.groupby(lambda x: x % 7, shuffle=shuffle).starmap(
+        lambda key, items: (key, sorted(items))
+    )
+    bags = numbers, numbers.sum(), numbers.foldby(lambda x: x % 2, operator.add), groups
+    computed = dask.compute(*bags, scheduler=client)
+    assert not [*tmp_path.glob("*.partd")]
+    assert computed == dask.compute(*bags, scheduler="sync")
+
+
+def test_an_executor_without_the_folder_of_a_shuffle_says_what_to_do(tmp_path):
+    sent = pickle.dumps(dask_graphs._ShuffleFolder(partd.Python(partd.File(str(tmp_path / "shuffle")))))
+    shutil.rmtree(tmp_path / "shuffle")  # as on another machine
+    with pytest.raises(FileNotFoundError, match=r"dataframe\.shuffle\.method"):
+        pickle.loads(sent)
+
+
+def test_data_frames(program):
+    program.write({"main.py": CONNECT + """
+import dask, dask.dataframe as dd, numpy as np, pandas as pd
+from ray_sched.client.calls import dask_graphs
+
+dask_graphs._ShuffleFolder = None  # shuffles must not need one machine
+table = pd.DataFrame({"key": np.arange(1000) * 7 % 13, "value": np.arange(1000.0)[::-1]})
+frame = dd.from_pandas(table, npartitions=4)
+for each in (
+    frame.groupby("key").value.mean(),
+    frame.groupby("key").value.sum(split_out=3),
+    frame.merge(frame.assign(other=frame.key * 2), on="value", broadcast=False),
+    frame.set_index("value"),
+    frame.shuffle("key").partitions[[1, 3]],
+    frame.shuffle("key").persist(scheduler=client),
+):
+    computed = each.compute(scheduler=client), each.compute(scheduler="sync")
+    ours, right = [pd.DataFrame(one).reset_index(drop="key_x" in one) for one in computed]
+    print(ours.sort_values([*ours], ignore_index=True).equals(right.sort_values([*ours], ignore_index=True)))
+"""})  # fmt: skip
+    assert program.run(PYTHONPATH=str(PACKAGES)).split() == ["True"] * 6
+
+
+def test_literals_aliases_and_nested_keys(client):
+    graph = {
+        "one": 1,
+        "large": np.ones(100_000),
+        "same": "one",
+        ("sum", 0): (sum, ["one", "same", (len, "large")]),
+        ("sum", 1): (np.sum, "large"),
+        "alias": ("sum", 0),
+        "list": ["alias", "one", "no key"],
+        "pair": (divmod, "alias", 7),
+        "like an error": (tuple, ["ERROR", b""]),
+        "unused": (operator.truediv, 1, 0),
+    }
+    for keys in ("one", "alias", [], [["same", ("sum", 1)], [["list"], "pair", "pair"], "like an error"]):
+        assert client(graph, keys) == dask.get(graph, keys)
+
+
+def test_delayed_with_tuples_and_generators(client):
+    @dask.delayed
+    def count(stop):
+        yield from range(stop)
+
+    quotient, rest = dask.delayed(divmod, nout=2)(17, 5)
+    nothing = dask.delayed(lambda: None)()
+    total = dask.delayed(sum)(count(quotient), start=dask.delayed(next)(count(rest)))
+    values = {"total": total, "others": [(rest, nothing), 5]}
+    assert dask.compute(values, scheduler=client) == dask.compute(values, scheduler="sync")
+    assert [*count(3).compute(scheduler=client)] == [0, 1, 2]
+
+
+def test_code_of_the_script_and_of_its_modules(program):
+    program.write({
+        "helper.py": """
+import dataclasses, threading
+lock, table = threading.Lock(), []
+
+@dataclasses.dataclass
+class Box:
+    content: int
+
+def look_up(index):
+    with lock:
+        return Box(table[index])
+""",
+        "main.py": CONNECT + """
+import dask, dask.bag, helper
+
+class Own(Exception):
+    pass
+
+def scaled(box):
+    return Own(box.content * factor)
+
+helper.table = [*range(100_000)]
+for factor in (2, 3):
+    bag = dask.bag.from_sequence([1, 99_999], npartitions=2).map(helper.look_up).map(scaled)
+    print([(type(each) is Own, *each.args) for each in bag.compute(scheduler=client)])
+print(dask.delayed(helper.look_up)(5).content.compute(scheduler=client, optimize_graph=False))
+print(dask.delayed(vars)(dask.delayed(helper.Box(6), traverse=False)).compute(scheduler=client))
+""",
+    })  # fmt: skip
+    lines = ["[(True, 2), (True, 199998)]", "[(True, 3), (True, 299997)]", "5", "{'content': 6}"]
+    assert program.run().splitlines() == lines
+
+
+def test_a_function_computes(client):
+    def total(size):
+        return da.ones(size, chunks=10).sum().compute(scheduler=client)
+
+    assert [*client.map(total, [10, 20, 30, 40])] == [10, 20, 30, 40]  # more than there are executors
+
+
+def test_results_are_freed_as_they_are_used(client):
+    pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
+
+    def count(array):
+        return len(glob.glob(pattern))
+
+    counts = [dask.delayed(count)(dask.delayed(np.ones)(500_000)) for _ in range(200)]
+    assert 0 < dask.delayed(max)(counts).compute(scheduler=client) < 100
+    eventually(lambda: not results_here(), "all are freed")
+
+
+def test_a_graph_may_have_more_tasks_than_can_be_open(client, monkeypatch):
+    monkeypatch.setattr(dask_graphs, "MAX_OPEN_CALLS", 3)
+    graph = {("x", 0): 0} | {("x", n + 1): (operator.add, ("x", n), ("x", n // 2)) for n in range(100)}
+    assert client(graph, ("x", 100)) == dask.get(graph, ("x", 100))
+
+
+@pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt])
+def test_an_error_and_ctrl_c_cancel_the_remaining_calls(client, tmp_path, error):
+    def wait():
+        (tmp_path / "started").touch()
+        while not (tmp_path / "go").exists():
+            time.sleep(0.01)
+
+    def stop(pid):
+        while not (tmp_path / "started").exists():
+            time.sleep(0.01)
+        return os.kill(pid, signal.SIGINT) if error is KeyboardInterrupt else 1 / 0
+
+    first = dask.delayed(wait)()
+    later = [dask.delayed(lambda _, path: path.touch())(first, tmp_path / f"later{n}") for n in range(20)]
+    other = client.function(abs).options(delay_s=0.5)(-1)
+    try:
+        with pytest.raises(error) as raised:
+            dask.compute(later, dask.delayed(stop)(os.getpid(), dask_key_name="stop"), scheduler=client)
+    finally:
+        (tmp_path / "go").touch()
+    concurrent.futures.wait(client.calls.unfinished())
+    assert not [*tmp_path.glob("later*")] and other.result() == 1
+    assert error is KeyboardInterrupt or raised.match("task 'stop' has failed")
+
+
+def test_keywords_are_options_of_the_calls(client, tmp_path):
+    def fail_once():
+        if not (tmp_path / "tried").exists():
+            (tmp_path / "tried").touch()
+            raise OSError
+        return 1
+
+    assert dask.delayed(fail_once)().compute(scheduler=client, retries=1, num_workers=2) == 1
+
+
+def test_mistakes_are_named(client):
+    with pytest.raises(TypeError, match="use submit"):
+        client(abs, -1)
+    with pytest.raises(BadMessageError, match="no task 'b'"):
+        client({"a": 1}, "b")
+    with pytest.raises(RuntimeError, match="Cycle"):
+        client({"a": (abs, "b"), "b": (abs, "a")}, "a")
+    with pytest.raises(BadMessageError, match=r"task 'a' cannot be pickled.*lock"):
+        client({"a": (id, threading.Lock())}, "a")
+    with pytest.raises(BadMessageError, match="retries"):
+        client({"a": 1}, "a", retries=-1)
