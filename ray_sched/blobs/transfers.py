@@ -37,7 +37,10 @@ CHUNK_BYTES: Final = 1 << 22
 RANGE_BYTES: Final = 1 << 26
 """For one request. A function in the server's process makes each step of its thread wait for the GIL."""
 CONNECT_S: Final = 3.0
+GONE_S: Final = 10
+"""A connection ends when the other machine has acknowledged nothing for this time."""
 SILENT_S: Final = 60.0
+"""The same for a server whose machine answers."""
 LOOK_MS: Final = 200
 """Time between two looks whether the connection is still there."""
 MAX_REQUEST_BYTES: Final = 1000
@@ -67,8 +70,8 @@ class BlobServer:
         self._token = secrets.token_hex(8)
         self._context = new_context()
         self._authenticator = Authenticator(self._context, keys)
-        self._socket = socket = self._context.socket(zmq.ROUTER)
-        socket.linger, socket.maxmsgsize = 0, MAX_REQUEST_BYTES
+        self._socket = socket = _new_socket(self._context, zmq.ROUTER)
+        socket.maxmsgsize = MAX_REQUEST_BYTES
         socket.rcvtimeo = int(shared_files.SPARE_S * 1000)
         try:
             if keys is not None:
@@ -167,6 +170,9 @@ class Fetcher:
             self._in_use += 1
         is_usable = False
         try:
+            if socket is not None and not socket.poll(0, zmq.POLLOUT):  # its connection has ended meanwhile
+                socket.close()
+                socket = None
             socket = socket or self._connect(context, address)
             yield socket, token
             is_usable = True
@@ -186,14 +192,22 @@ class Fetcher:
         parts = LITERAL_ADDRESS.fullmatch(address)
         if parts is None or (self._keys is None) != (parts[3] is None):
             raise ConnectionError(f"{address[:100]!r} is no address of a server of blobs")
-        socket = context.socket(zmq.DEALER)
+        socket = _new_socket(context, zmq.DEALER)
         # So the socket can send only while it has its first connection.
-        socket.linger, socket.immediate, socket.reconnect_ivl = 0, 1, -1
+        socket.immediate, socket.reconnect_ivl = 1, -1
         socket.sndtimeo, socket.rcvtimeo = int(CONNECT_S * 1000), LOOK_MS
         if self._keys is not None:
             self._keys.connect(socket, 0, parts[3])
         socket.connect(f"tcp://{parts[1]}:{parts[2]}")
         return socket
+
+
+def _new_socket(context: zmq.Context[Socket], kind: int) -> Socket:
+    socket = context.socket(kind)
+    socket.linger, socket.tcp_maxrt = 0, GONE_S * 1000
+    socket.tcp_keepalive, socket.tcp_keepalive_idle = 1, GONE_S // 2
+    socket.tcp_keepalive_intvl, socket.tcp_keepalive_cnt = 1, GONE_S // 2
+    return socket
 
 
 def _request(socket: Socket, request: str) -> bytes:
