@@ -65,13 +65,13 @@ class ResultFolder:
                 os.close(os.open(f"{path}/{_USERS}", os.O_CREAT | os.O_RDONLY, 0o600))
                 folder = cls(path)
                 break
+        disk /= os.path.basename(path)
         try:
-            os.symlink(disk / os.path.basename(path), f"{path}/{_DISK}")
-            shutil.rmtree(
-                disk / os.path.basename(path), ignore_errors=True
-            )  # from before the machine's start
+            os.symlink(disk, f"{path}/{_DISK}")
+            shutil.rmtree(disk, ignore_errors=True)  # from before the machine's start
         except FileExistsError:
-            pass
+            for each in (path, f"{path}/{_DISK}"):
+                shared_files.remove_abandoned(each)
         folder._memory_bytes = memory_bytes
         return folder
 
@@ -91,9 +91,10 @@ class ResultFolder:
 
     def add(self, name: str, size: int, write: Callable[[int], None]) -> None:
         """Let `write` fill a new file, which it gets as a descriptor. Raises OSError."""
-        path, memory = self._file(name), os.statvfs(self._path)
-        used, free = (memory.f_blocks - memory.f_bfree) * memory.f_frsize, memory.f_bavail * memory.f_frsize
-        if used + size <= self._memory_bytes and 2 * size < free:
+        path = self._file(name)
+        if not (fits := self._fits(size)):
+            shared_files.free_spare()
+        if fits or self._fits(size):
             with shared_files.new_file(path) as (file, _):
                 if os.fstat(file).st_size > 2 * size:  # it was a spare file
                     os.ftruncate(file, size)
@@ -136,6 +137,11 @@ class ResultFolder:
             os.rename(self._path, removed)
             shutil.rmtree(removed)
         os.close(users)
+
+    def _fits(self, size: int) -> bool:
+        memory = os.statvfs(self._path)
+        used, free = (memory.f_blocks - memory.f_bfree) * memory.f_frsize, memory.f_bavail * memory.f_frsize
+        return used + size <= self._memory_bytes and 2 * size < free
 
     def _file(self, name: str) -> str:
         if not name or "/" in name or name.startswith("."):

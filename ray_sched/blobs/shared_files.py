@@ -87,14 +87,24 @@ def folder() -> Path | None:
         path.mkdir(mode=0o700, exist_ok=True)
     except OSError:
         return None
+    _remove_abandoned(path, path.iterdir())
+    return path
+
+
+def remove_abandoned(other_folder: str = "") -> None:
+    """Remove the files of dead processes; in another folder, those that they have begun with `new_file`."""
+    if (path := folder()) is not None:
+        _remove_abandoned(path, Path(other_folder).glob(".*-*-*") if other_folder else path.glob("*"))
+
+
+def _remove_abandoned(path: Path, candidates: Iterable[Path]) -> None:
     files: dict[str, list[Path]] = {}
-    for file in path.iterdir():
+    for file in candidates:
         files.setdefault("-".join(file.name.lstrip(".").split("-")[:2]), []).append(file)
     for mark, of_process in files.items():
         if not _is_alive(path, mark):
             for file in of_process:
                 file.unlink(missing_ok=True)
-    return path
 
 
 def _is_alive(path: Path, mark: str) -> bool:
@@ -440,6 +450,12 @@ def make_spare(path: str) -> None:
     os.rename(path, _path(_new_name() + SPARE))
 
 
+def free_spare() -> None:
+    """Remove all spare files that nobody reads."""
+    for spare in _spare_files():
+        _free(spare.path)
+
+
 def remove_spare() -> None:
     """Remove old spare files, and those that are too many. Executors call this periodically."""
     global _own_mark
@@ -461,8 +477,8 @@ def remove_spare() -> None:
 
 
 @atexit.register
-def _remove_own() -> None:
-    """Remove this process's files. This was registered first, so it runs after all `OwnFile`s."""
+def remove_own() -> None:
+    """Remove this process's files at its end. This was registered first, so it runs after all `OwnFile`s."""
     mark, _ = _own_mark
     if not mark.startswith(f"{os.getpid()}-"):
         return
