@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import ray
 
+from ray_sched.blobs import shared_files
 from ray_sched.cluster import local_mode
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -115,6 +116,8 @@ class ExecutorActor:
         """Close the ports. May be called again."""
         self._ending.set()
         self._server.stop()
+        if not local_mode.is_on():  # Ray kills this process, and its machine may get no other executor
+            shared_files.remove_own()
 
     def _leave(self) -> None:
         def end() -> None:

@@ -11,6 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_memory import address_path
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
@@ -59,3 +61,6 @@ def remove_files(config: Config) -> None:
             shutil.rmtree(file, ignore_errors=True)
         else:
             file.unlink(missing_ok=True)
+    if (results := ResultFolder.of(config.host)) is not None:
+        results.close()  # they stay while a program has unread ones
+    shared_files.remove_abandoned()

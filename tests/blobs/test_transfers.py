@@ -14,6 +14,8 @@ from ray_sched.blobs import shared_files, transfers
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
+from ray_sched.config import Config
+from ray_sched.journal.runtime_folder import remove_files
 from ray_sched.wire import cloudburst_pb2 as cb
 
 
@@ -80,6 +82,48 @@ def test_results_stay_until_the_last_user_of_their_folder_leaves(tmp_path, memor
     assert program.content_of("kept").load()[-1] == 99_999
     program.close()
     assert ResultFolder.of(ip) is None and not [*tmp_path.iterdir()]
+
+
+def test_spare_files_make_room_for_a_result(tmp_path, monkeypatch):
+    name = shared_files.write(np.arange(100_000))
+    shared_files.remove(name)
+    monkeypatch.setattr(ResultFolder, "_fits", lambda *_: not [*shared_files.folder().glob(f"{name}.*")])
+    with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 0)) as folder:
+        folder.add("result", 1, lambda file: os.write(file, b"x"))
+        assert folder.names() == ["result"] and not [*tmp_path.iterdir()]
+
+
+def test_the_next_executor_removes_what_a_killed_one_has_begun_to_write(tmp_path):
+    ip = f"test-{tmp_path.name}"
+    code = f"""
+import os, pathlib
+from ray_sched.blobs.result_folder import ResultFolder
+ResultFolder.create({ip!r}, pathlib.Path({str(tmp_path)!r}), 0).add("result", 1, lambda file: os._exit(0))
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+    assert len([*tmp_path.glob("*/*")]) == 1
+    with contextlib.closing(ResultFolder.create(ip, tmp_path, 0)):
+        assert not [*tmp_path.glob("*/*")]
+
+
+def test_the_files_of_killed_executors_end_with_their_own_group(tmp_path):
+    config = Config(host="127.0.49.9").replace(**{"executor.runtime_dir": str(tmp_path)})
+    code = f"""
+import os, pathlib
+from ray_sched.blobs.result_folder import ResultFolder
+folder = ResultFolder.create({config.host!r}, pathlib.Path({str(tmp_path)!r}), 2**60)
+for name in ("kept", "spare"):
+    folder.add(name, 1, lambda file: os.write(file, b"x"))
+folder.remove("spare")
+print(os.getpid(), end="", flush=True)
+os._exit(0)
+"""
+    pid = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60)
+    remove_files(config)
+    assert ResultFolder.of(config.host) is None
+    assert not [
+        file for file in shared_files.folder().iterdir() if file.name.lstrip(".").startswith(f"{pid}-")
+    ]
 
 
 def test_objects_of_numpy_that_own_no_memory_can_be_arguments():
