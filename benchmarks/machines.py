@@ -15,10 +15,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 HEAD: Final = "10.9.0.1"
 ISOLATED: Final = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")
@@ -32,6 +32,8 @@ VARIABLES: Final = {
     "RAY_raylet_start_wait_time_s": "200",
     "RAY_SCHED_START_TIMEOUT_S": "200",
 }
+START_RAY: Final = "ray start --node-ip-address"
+SMALL_STORE: Final = "--object-store-memory 100000000"
 COMMAND_S: Final = 240.0
 TUNSETIFF: Final = 0x400454CA
 TAP_WITHOUT_HEADER: Final = 0x1002
@@ -43,6 +45,26 @@ def are_possible() -> bool:
     return not subprocess.run(command, capture_output=True, check=False).returncode
 
 
+def link_bytes() -> Counter[str]:
+    """Return the bytes that each machine has sent and received, by its address. Call it on any of them."""
+    counts = Counter[str]()
+    for line in Path("/proc/1/net/dev").read_text().splitlines()[2:]:  # the first process is the head's
+        device, *fields = line.replace(":", " ").split()
+        if device == "lan" or device.startswith("to"):
+            ip = HEAD if device == "lan" else f"{HEAD.rpartition('.')[0]}.{device[2:]}"
+            counts[ip] = int(fields[0]) + int(fields[8])
+    return counts
+
+
+def set_link(ip: str, state: Literal["up", "down"]) -> None:
+    """Switch the link of a machine. Call it on any of them."""
+    subprocess.run(["nsenter", "--target=1", "--net", "ip", "link", "set", _link_of(ip), state], check=True)
+
+
+def _link_of(ip: str) -> str:
+    return f"to{ip.rpartition('.')[2]}"
+
+
 class Machine:
     """Each command has a session of its own, and so a share of the cores, as each actor has."""
 
@@ -50,7 +72,7 @@ class Machine:
         self.ip = ip
         self.enter = enter
         """The command that runs others on this machine."""
-        self.link = f"to{ip.rpartition('.')[2]}"
+        self.link = _link_of(ip)
         """The head's end of its link."""
         own = folder / self.link
         own.mkdir()
@@ -86,6 +108,9 @@ class Machine:
         if done.returncode:
             raise RuntimeError(f"{script} failed on {self.ip}: {output[-3000:]}")
         return output
+
+    def join_ray(self, cpus: int, options: str = SMALL_STORE) -> None:
+        self.run(f"{START_RAY} {self.ip} {options} --num-cpus {cpus} --address {HEAD}:6379")
 
 
 class Network:
@@ -126,12 +151,11 @@ class Network:
         machine.run(f"ip address add {ip}/24 dev eth0; ip link set eth0 up")
         return machine
 
-    def start_ray(self, cpus: dict[Machine, int]) -> None:
-        """Start a Ray cluster. Its head has no CPUs."""
-        start = "ray start --object-store-memory 100000000 --node-ip-address"
-        self.head.run(f"{start} {HEAD} --num-cpus 0 --head --include-dashboard false")
+    def start_ray(self, cpus: dict[Machine, int], options: str = SMALL_STORE) -> None:
+        """Start a Ray cluster. Its head has no CPUs. `options` are for the other machines."""
+        self.head.run(f"{START_RAY} {HEAD} {SMALL_STORE} --num-cpus 0 --head --include-dashboard false")
         for machine, count in cpus.items():
-            machine.run(f"{start} {machine.ip} --num-cpus {count} --address {HEAD}:6379")
+            machine.join_ray(count, options)
 
     @contextlib.contextmanager
     def without(self, machine: Machine) -> Iterator[None]:
