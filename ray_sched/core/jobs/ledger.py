@@ -426,7 +426,9 @@ class Ledger:
         calls = {id: c for id, c in self._table.calls.items() if c.header.is_kept and not c.header.is_step}
         for row in self.rows.by_ids([*calls]):
             # The row has ended since the call came, or even without this journal: on another machine.
-            if row.ended_at >= self.unix_s(calls[row.id].came_at):
+            call = calls[row.id]
+            is_unstored = call.state == DONE and call.events[2] != STORE
+            if row.ended_at >= self.unix_s(call.came_at) and not is_unstored:
                 del calls[row.id], self._table.calls[row.id]
         changed.update(dict.fromkeys(calls.values()))
         for call in calls.values():

@@ -23,7 +23,7 @@ from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import Reply
-from ray_sched.wire.message_types import ANSWERS
+from ray_sched.wire.message_types import ANSWERS, BLOB_ORDERS
 from tests.core.checks import check_calls
 from tests.core.group import ADDRESS, DAGS, Node, arguments, header, value
 from tests.ingress.handlers import PEER, Ignore
@@ -127,7 +127,8 @@ class Head(Ignore):
     # --- around the handler ---
 
     def send_typed(self, address: object, body: bytes, message_type: bytes) -> None:
-        self.runs += self.node.receive(body, message_type, self.now) if self.node else []
+        if self.node and message_type != BLOB_ORDERS:
+            self.runs += self.node.receive(body, message_type, self.now)
 
     def push(self, address: str, *parts: bytes) -> None:
         assert parts[0] == ANSWERS

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from ray_sched.core.calls.blobs import BLOBS
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.rows import Commit
@@ -14,7 +15,9 @@ from ray_sched.errors import RaySchedError
 from ray_sched.journal import journal_file
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
-from ray_sched.wire import jobs_pb2
+from ray_sched.wire import answer_forms, jobs_pb2
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.group import ADDRESS, CHAIN, CLIENT, DIAMOND, Node, error_of, given, value
 from tests.core.jobs.head import DAY, HOUR, PROGRAM, START, Head
 
@@ -294,6 +297,22 @@ def test_a_job_keeps_the_inputs_that_are_there_and_waits_for_other_jobs(head: He
     head.retry("second")
     assert inputs_of_last_run(head)["plain"] == value(7) and "first" in inputs_of_last_run(head)
     assert head.finish() == "second"
+
+
+def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
+    assert head.node
+    head.submit("plain", **PLAIN)
+    head.submit("job", inputs=["plain"], delay_s=HOUR)
+    reference = cb.BlobRef(name="large", size=10**7, machines=["10.0.0.1"])
+    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
+    head.later(1)
+    blobs = head.owner.blobs
+    assert blobs.is_keeping(blobs.of[head.calls["plain"]])
+    blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], [], head.now)
+    head.later(1)
+    head.lose_power(HOUR)
+    key = answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key
+    assert key == BLOBS + "large" and head.files.jobs._read("SELECT key FROM uses") == [(key,)]
 
 
 def test_a_job_fails_if_the_plain_call_that_it_needs_is_lost(head: Head) -> None:
