@@ -41,12 +41,15 @@ from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.codec import BATCH_CALLS
 
 OPTIONS: Final = ("retries", "retry_on", "time_limit_s", "priority", "executor", "limit")
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
 MAX_OPEN_CALLS: Final = 4096
 MAX_OPEN_BYTES: Final = 1 << 28
 """Of the arguments of open calls."""
+SMALL_TASK_BYTES: Final = 1000
+"""`call_many` takes no larger arguments."""
 MAX_NAMES: Final = 200
 """Tasks with further names share one: each name is a function that has to be registered."""
 _LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
@@ -200,6 +203,8 @@ class _TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._file = io.BytesIO()
         super().__init__(self._file, 5)
         self._code: list[Any] = []
+        self._by_name: dict[int, Any] = {}
+        """By id: the functions and classes that executors import. Finding that out takes long."""
 
     def dumps(self, obj: Any) -> tuple[bytes, list[Any]]:
         """Return an object's pickle, and the code that `_code_at` has to find."""
@@ -213,7 +218,7 @@ class _TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._file.truncate()
 
     def reducer_override(self, obj: Any) -> Any:
-        if not is_code(obj):
+        if id(obj) in self._by_name or not is_code(obj):
             return NotImplemented
         kind = type(obj)
         module = getattr(obj, "__name__" if kind is ModuleType else "__module__", None)
@@ -222,7 +227,9 @@ class _TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
         ):
             self._code.append(obj)
             return _code_at, (len(self._code) - 1,)
-        return super().reducer_override(obj)
+        if (reduced := super().reducer_override(obj)) is NotImplemented:
+            self._by_name[id(obj)] = obj
+        return reduced
 
 
 class _GraphCalls:
@@ -236,6 +243,11 @@ class _GraphCalls:
         self._names: set[str] = set()
         self._functions: dict[tuple[Any, ...], RemoteFunction[..., Any]] = {}
         """By the name of the tasks, and the ids of their code. Each function keeps its code alive."""
+        self._sources: dict[Key, Any] = {}
+        """For each key that is still needed: its future, or its `DataNode`."""
+        self._batch: dict[Key, tuple[Any, ...]] = {}
+        """The arguments of the next calls of `_batch_function`. They share a message."""
+        self._batch_function: RemoteFunction[..., Any] | None = None
         self._open: dict[Future[Any], Key] = {}
         self._open_bytes = 0
         self._ended = queue.SimpleQueue[Future[Any]]()
@@ -247,22 +259,23 @@ class _GraphCalls:
         from dask.sizeof import sizeof
 
         own_modules.find()
+        sources = self._sources
         uses = Counter(itertools.chain(wanted, *[node.dependencies for node in graph.values()]))
-        sources: dict[Key, Any] = {}
-        """For each key that is still needed: its future, or its `DataNode`."""
         for key in _inputs_first(graph, order(graph)):
             node = graph[key]
+            if not sources.keys() >= node.dependencies:
+                self._send_batch()
             if type(node) is Alias:
                 sources[key] = sources[node.target]
             elif type(node) is DataNode and (uses[key] == 1 or sizeof(node.value) < LARGE_BYTES):
                 sources[key] = node
             else:
-                sources[key] = self._call(key, node, sources)
+                self._add(key, node)
             for each in node.dependencies:
                 uses[each] -= 1
                 if not uses[each]:
                     del sources[each]
-            self._take_ended(MAX_OPEN_CALLS)
+        self._send_batch()
         self._take_ended(0)
         return {
             key: each.result()[0] if type(each) is Future else each.value for key, each in sources.items()
@@ -277,10 +290,11 @@ class _GraphCalls:
             for start in range(0, len(ids), MAX_IDS):
                 in_flight.cancel(ids[start : start + MAX_IDS], pb.Cancellation.WAITING, CANCEL_S)
 
-    def _call(self, key: Key, node: Any, sources: Mapping[Key, Any]) -> Future[Any]:
+    def _add(self, key: Key, node: Any) -> None:
+        """Add the call for a task to the batch. The calls before it go first, unless they are alike."""
         futures, values = {}, {}
         for each in node.dependencies:
-            if type(source := sources[each]) is Future:
+            if type(source := self._sources[each]) is Future:
                 futures[each] = source
             else:
                 values[each] = source.value
@@ -292,11 +306,22 @@ class _GraphCalls:
             raise BadMessageError(
                 f"task {key!r} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
-        future = self._function(key, code)(task, *futures.values())
-        self._open[future] = key
-        self._open_bytes += future.argument_bytes
-        future.add_done_callback(self._ended.put)
-        return future
+        if (function := self._function(key, code)) is not self._batch_function:
+            self._send_batch()
+        self._batch_function, self._batch[key] = function, (task, *futures.values())
+        if futures or len(task) > SMALL_TASK_BYTES or len(self._batch) >= BATCH_CALLS:
+            self._send_batch()
+
+    def _send_batch(self) -> None:
+        function, batch, self._batch = self._batch_function, self._batch, {}
+        if function is None or not batch:
+            return
+        futures = function.fixed(False).call_many([*batch.values()]) if len(batch) > 2 else None
+        for key, future in zip(batch, futures or itertools.starmap(function, batch.values()), strict=True):
+            self._sources[key], self._open[future] = future, key
+            self._open_bytes += future.argument_bytes
+            future.add_done_callback(self._ended.put)
+        self._take_ended(MAX_OPEN_CALLS)
 
     def _function(self, key: Key, code: Sequence[Any]) -> RemoteFunction[..., Any]:
         from dask.utils import key_split
