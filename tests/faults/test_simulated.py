@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.calls import table
+from ray_sched.core.calls.attempts import Attempts
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.sessions import Sessions
@@ -25,7 +26,7 @@ USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
 RARE = (
-    *table.TRANSITIONS,
+    *sorted(table.TRANSITIONS.keys() - {table.REMAKE, table.SHELVE}),  # it has no large results or delays
     table.REWRITE,
     "a message is lost",
     "a message is repeated",
@@ -73,12 +74,12 @@ def test_a_seed_always_gives_the_same_run() -> None:
 @pytest.mark.parametrize(
     ("owner", "method", "right", "wrong", "rule"),
     [
-        (CallOwner, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"),
+        (Attempts, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"),
         (CallOwner, "restore", "if call.header.key and", "if False and", "runs more often"),
         (Outcomes, "start", "self._save(", "(", "runs more often"),
         (Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
         (Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"),
-        (table.CallTable, "snapshot", "c.failures", "0", "a restored table equals"),
+        (table, "_fields_of", "c.failures", "0", "a restored table equals"),
         (Callers, "_close", "self._let_go(", "(", "nothing leaks"),
     ],
     ids=[
@@ -92,12 +93,12 @@ def test_a_seed_always_gives_the_same_run() -> None:
     ],
 )
 def test_the_simulation_finds_a_bug(
-    monkeypatch: pytest.MonkeyPatch, owner: type, method: str, right: str, wrong: str, rule: str
+    monkeypatch: pytest.MonkeyPatch, owner: object, method: str, right: str, wrong: str, rule: str
 ) -> None:
     source = textwrap.dedent(inspect.getsource(getattr(owner, method)))
     assert source.count(right) == 1
     changed: dict[str, Any] = {}
-    exec(source.replace(right, wrong), vars(sys.modules[owner.__module__]), changed)
+    exec(source.replace(right, wrong), vars(sys.modules[getattr(owner, method).__module__]), changed)
     monkeypatch.setattr(owner, method, changed[method])
     with pytest.raises(AssertionError, match=rule):
         for seed in range(1, 1 + USUAL_SEEDS):
