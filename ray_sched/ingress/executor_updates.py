@@ -244,7 +244,10 @@ class ExecutorUpdates:
             return False
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)
-        if session is not None and not owner.blobs.may_leave(session, needed, now):
+        if session is None:  # it may not have reported since a restart
+            if not self.is_restored or owner.blobs.would_lose(address[0]):
+                return False
+        elif not owner.blobs.may_leave(session, needed, now):
             return False
         self._table.suspect(address, full=True)
         return True

@@ -273,6 +273,11 @@ class Blobs:
             machine.sessions[session] = False
         return True
 
+    def would_lose(self, ip: str) -> bool:
+        """Return whether a machine has the only copy of a blob, and no executor that is known to stay."""
+        machine = self.machines.get(ip)
+        return machine is not None and not machine.stays and bool(self._only_on(machine))
+
     def _only_on(self, machine: Machine) -> list[Blob]:
         """Return the blobs that would be lost with a machine. Other machines count if they have made one: a
         copy may be incomplete."""

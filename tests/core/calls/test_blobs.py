@@ -171,6 +171,14 @@ def test_an_idle_machine_leaves_when_the_store_has_its_results() -> None:
     assert [*group.owner.blobs.sizes()] == [("", 1, SIZE)]
 
 
+def test_after_a_restart_a_machine_is_needed_before_its_executors_report() -> None:
+    group = Pipelines()
+    group.make("a")
+    group.nodes[0].is_cut = True
+    group.restart()
+    assert group.owner.blobs.would_lose(ip(0)) and not group.owner.blobs.would_lose(ip(1))
+
+
 def test_a_machine_with_only_copies_leaves_at_once() -> None:
     group = Pipelines(2)
     tid = group.make("a")
