@@ -1,7 +1,8 @@
 """Checks the guarantees of calls in simulated time, on the real code of the Ingress, executors and clients.
 
 A seed chooses a small group, calls with any options, and faults. When the faults are over, all calls have to
-end, and nothing of them may remain. `require` names each rule where it is checked.
+end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
+have calls with inputs, and large results.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -13,7 +14,7 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 from unittest import mock
 
@@ -30,6 +31,7 @@ from ray_sched.ingress import earlier_files, handler
 from ray_sched.wire import calls_pb2 as pb
 from tests.faults.simulated_executors import Executor, OriginalExecutor
 from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_pipelines import LATE_CALL_S, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
 from tests.faults.simulated_world import DAGS, Work, World, require
 
@@ -43,6 +45,8 @@ CONFIG: Final = Config().replace(**_SETTINGS)
 SMALL_QUEUE: Final = CONFIG.replace(**{"scheduler.max_waiting_calls": 2})
 PATIENT: Final = CONFIG.replace(**{"scheduler.executor_timeout_s": 12.0})
 """Here Ray's verdict comes long before the time-out."""
+MACHINES: Final = (0, 1), (0, 1, 1), (0, 1, 2), (0, 1, 1, 2)
+"""The machine of each executor, for pipelines. The first one stays."""
 ERRORS: Final = ["KeyError", "ValueError"] * 3 + ["crash"]
 POLICY: Final = load_policy(CONFIG.policy)
 """Loading it takes as long as a seed. It has no state."""
@@ -55,10 +59,15 @@ class Simulation:
         self.world = world = World(seed)
         self.rng = rng = world.rng
         self.ingress = Ingress(world, rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE]))
-        self.executors = [Executor(world, number, rng.random() < 0.5) for number in range(rng.randint(1, 3))]
-        self.originals = [OriginalExecutor(world, 9)] if rng.random() < 0.25 else []
+        has_pipelines = seed % 4 < 2
+        machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))
+        self.executors = [Executor(world, number, rng.random() < 0.5) for number in machines]
+        self.originals = (
+            [OriginalExecutor(world, 9)] if rng.random() < (0.1 if has_pipelines else 0.25) else []
+        )
         self.programs = [Program(world, number) for number in (1, 2)]
         self.original_program = OriginalProgram(world)
+        self.pipelines = Pipelines(world, self.executors, self.programs) if has_pipelines else None
         self._last_planned = world.now + FAULTY_S
         self._kill_at = kill_at
 
@@ -70,7 +79,14 @@ class Simulation:
                 process.start()
             while len(world.works) < CALLS:
                 self._plan_calls()
-            for _ in range(rng.randint(1, 5)):
+            if self.pipelines is not None:
+                self._last_planned = max(self._last_planned, world.now + self.pipelines.plan_futures())
+                for _ in range(rng.randint(1, 2)):
+                    world.after(rng.uniform(0.5, 2.0) * FAULTY_S, self.pipelines.strike)
+                if rng.random() < 0.2:
+                    world.after(rng.uniform(FAULTY_S, LATE_CALL_S), self.ingress.die)
+                self._last_planned = max(self._last_planned, world.now + LATE_CALL_S)
+            for _ in range(rng.randint(0, 3) if self.pipelines else rng.randint(1, 5)):
                 self._plan_fault(world.now + rng.random() * FAULTY_S)
             self.ingress.journal.kills.update([self._kill_at] if self._kill_at else [])
             world.fault_rate = rng.choice([0.0, 0.02, 0.08])
@@ -78,6 +94,10 @@ class Simulation:
             world.fault_rate = 0.0
             world.run(self._last_planned)
             self._settle()
+            if self.pipelines is not None:
+                self.pipelines.read_all()
+                self._settle()
+                self.pipelines.check_freed()
             self._check_store()
             self._check_leaks()
 
@@ -91,6 +111,7 @@ class Simulation:
                 (in_flight, "without_files", self.programs[0].without_files),
                 (handler, "load_policy", lambda settings: POLICY),
                 (earlier_files, "take_over", lambda files, owner, now: None),
+                *(STAND_INS if self.pipelines else ()),
             ):
                 patches.enter_context(mock.patch.object(module, name, stand_in))
             logging.disable(logging.WARNING)
@@ -102,7 +123,9 @@ class Simulation:
     def _plan_calls(self) -> None:
         """Plan a call, or several with the same header, and what programs do with them later."""
         rng, is_original = self.rng, self.rng.random() < 0.15
-        program, other = rng.sample(self.programs, 2)
+        program, other = (
+            self.programs if self.pipelines and rng.random() < 0.5 else rng.sample(self.programs, 2)
+        )
         at_s, first = rng.random() * FAULTY_S, self._new_work(is_original)
         works = [first]
         while not (first.options.key or first.result_key) and rng.random() < 0.3:
@@ -111,6 +134,9 @@ class Simulation:
             if is_original:
                 self.original_program.after(at_s, self.original_program.call, work)
                 continue
+            if self.pipelines is not None:  # with original programs, a client waits for the inputs itself
+                at_s = self.pipelines.plan(work, program, at_s, not self.originals)
+                self._last_planned = max(self._last_planned, self.world.now + at_s + FAULTY_S)
             program.after(at_s, program.call, work)
             if work.options.key:
                 for each in program, other:
@@ -153,7 +179,7 @@ class Simulation:
             token, name, continuation, options,
             run_s=rng.choice([0.0001, 0.0001, 0.02, 0.2, 0.2, 1.0 if name == "f" else 0.02]),
             bad_function=rng.choice(functions or ["f"]),
-            failures=rng.choice([0, 0, 0, 1, 1, 3]),
+            failures=rng.choice([0] * (12 if self.pipelines else 3) + [1, 1, 3]),
             failure="hang" if options.time_limit_s else rng.choice(ERRORS),
             invalid=rng.choice(["", "g", "h", "gh"]) if name == "race" else "",
             is_stream=is_stream, has_files=has_files, result_key=result_key,
@@ -200,8 +226,7 @@ class Simulation:
 
     def _cut_off(self, executor: Executor, lasts_s: float, is_judged: bool) -> None:
         """A partition that heals. Ray may declare the machine dead meanwhile."""
-        executor.cut_until = max(executor.cut_until, self.world.now) + lasts_s
-        executor.troubled_until = executor.cut_until
+        executor.cut_off(lasts_s)
         if is_judged:
             self.world.after(lasts_s / 2, self.ingress.on_verdict, executor, 0)
         if self.rng.random() < 0.5:
@@ -283,9 +308,16 @@ class Simulation:
             "DAGs": owner._dag_runs,
             "keys": results.keys._calls or results.keys.latest or results.keys._ended,
             "waiting callers": results._watchers or results._unwritten,
+            "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
+            "large results": _filled(owner.blobs) + _filled(results.futures),
             "streams": results.callers._streams or results.callers._bytes,
         }
         require(not any(left.values()), "nothing leaks", {name: what for name, what in left.items() if what})
+
+
+def _filled(part: object) -> list[str]:
+    """Return the names of an object's collections that are not empty."""
+    return [name for name, value in vars(part).items() if isinstance(value, Collection) and value]
 
 
 def simulate(seed: int, kill_at: tuple[int, bool] | None = None) -> Simulation:

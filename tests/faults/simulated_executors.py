@@ -6,6 +6,7 @@ from __future__ import annotations
 import marshal
 from typing import Any, Final
 
+from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.original_messages import CALL, SCHEDULE
 from ray_sched.core.calls.sessions import ENDED, NUMBERS_PER_S
@@ -15,11 +16,13 @@ from ray_sched.core.executing.outcomes import Outcomes, Record
 from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest
 from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.serialization.values import failure
+from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire.message_types import CANCELLATION, RUN
-from tests.faults.simulated_world import PINNED, Process, Work, World, result_of
+from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RUN
+from tests.faults.simulated_machines import Machine
+from tests.faults.simulated_world import PINNED, Process, Work, World, require, result_of
 
 PERIOD_S: Final = 1.0
 """Of statuses, and of the checks for cancelled and late runs."""
@@ -39,9 +42,13 @@ ERRORS: Final = {
 
 
 class _AnyExecutor(Process):
+    origin = ""
+
     def __init__(self, world: World, number: int) -> None:
+        """Executors with the same `number` share a machine."""
         super().__init__(world)
-        self.address = f"10.0.0.{number + 2}", 0
+        ip = f"10.0.0.{number + 2}"
+        self.address = ip, sum(each[0] == ip for each in world.executors)
         self.running: RunRequest | None = None
         world.executors[self.address] = self
 
@@ -65,6 +72,10 @@ class Executor(_AnyExecutor):
 
     def __init__(self, world: World, number: int, is_near: bool) -> None:
         super().__init__(world, number)
+        self.machine: Machine = world.machines.get(self.address[0]) or Machine(world, self.address[0])
+        self.machine.executors.append(self)
+        self.is_departing = self.has_left = False
+        self._keeping = 0
         self.pid = self.session = 0
         self.troubled_until = 0.0
         """The end of the latest fault that may make the Ingress give up on its present session."""
@@ -77,6 +88,10 @@ class Executor(_AnyExecutor):
     def is_settled(self) -> bool:
         if not self.is_up:
             return self.has_vanished
+        return not self.is_departing and self._is_idle
+
+    @property
+    def _is_idle(self) -> bool:
         return not (self.running or self.outcomes.schedulers[0].open or self.outcomes.has_unconfirmed)
 
     def start(self) -> None:
@@ -85,6 +100,7 @@ class Executor(_AnyExecutor):
         super().start()
         world, has_file = self.world, bool(self._file)
         self.pid += 1
+        self.origin, self.is_departing, self._keeping = f"{self.address}/{self.pid}", False, 0
         self._process = world.rng.getrandbits(64) if has_file else 0
         self._load = ExecutorLoad()
         self.outcomes = Outcomes(
@@ -112,6 +128,26 @@ class Executor(_AnyExecutor):
             world.after(world.rng.random(), world.ingress.on_verdict, self, self.pid)
             world.after(world.rng.choice([0.3, 0.3, 1.0, 6.0]), self.start)
 
+    def cut_off(self, lasts_s: float) -> None:
+        """A partition that heals."""
+        self.cut_until = self.troubled_until = max(self.cut_until, self.world.now) + lasts_s
+
+    def depart(self, takes_calls_s: float = 0.5) -> None:
+        """Finish the work, hand the results over, and leave for good."""
+        if self.is_up and not self.is_departing:
+            self.is_departing = True
+            self._status()
+            self.after(takes_calls_s + 0.1, self._leave)
+
+    def _leave(self) -> None:
+        if not self._is_idle or self._keeping:
+            self.after(0.1, self._leave)
+            return
+        self.outcomes.end_all(DIED)
+        self._status(running=False)
+        self.has_left = True
+        self.after(0.05, self.vanish)
+
     def _save(self, record: Record) -> None:
         if self.world.rng.random() < 0.05:
             self._take_snapshot()
@@ -121,9 +157,12 @@ class Executor(_AnyExecutor):
     def _take_snapshot(self) -> None:
         self._file = [*map(marshal.dumps, self.outcomes.snapshot())]
 
-    def _status(self, *, running: bool = True) -> None:
+    def _status(self, *, running: bool = True, **of_blobs: Any) -> None:
         world, (ip, tid) = self.world, self.address
-        status = internal.ThreadStatus(ip=ip, tid=tid, running=running, process=self._process, pid=self.pid)
+        status = internal.ThreadStatus(
+            ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
+            origin=self.origin, is_departing=self.is_departing, **of_blobs,
+        )  # fmt: skip
         self._load.fill(status, lambda: self.queue.queued + bool(self.running), world.now)
         for _, of_session in self.outcomes.take(world.now):
             self.send(world.ingress, world.ingress.on_status, self, status.SerializeToString() + of_session)
@@ -138,6 +177,18 @@ class Executor(_AnyExecutor):
             self._work()
         elif message_type == CANCELLATION:
             self.outcomes.on_cancellation(pb.Cancellation.FromString(body))
+        elif (
+            message_type == BLOB_ORDERS and (orders := pb.BlobOrders.FromString(body)).session == self.session
+        ):
+            for name in orders.remove:
+                self.machine.folder.pop(name, None)
+            for name in orders.keep:
+                self._keeping += 1
+                self.after(self.world.rng.choice([0.001, 0.3]), self._keep, name)
+
+    def _keep(self, name: str) -> None:
+        self._keeping -= 1
+        self._status(kept=[self.machine.keep(name)])
 
     def _tick(self) -> None:
         if self.world.now < self.frozen_until:
@@ -147,7 +198,7 @@ class Executor(_AnyExecutor):
             return
         self._return_calls()
         self.outcomes.tick(self.world.now)
-        self._status()
+        self._status(blobs=self.machine.folder)
 
     def _return_calls(self) -> None:
         for request in self.queue.take_not_started():
@@ -171,8 +222,36 @@ class Executor(_AnyExecutor):
                 self._end(request, CANCELLED)
             elif any(value.shared for value in values) and (work.are_files_gone or not self._is_near):
                 self._end(request, pb.Outcome(kind=pb.Outcome.NOT_SHARED))
+            elif (missed := self._read_inputs(request, work)) is not None:
+                self.world.seen["an input cannot be fetched"] += 1
+                self.after(0.2, self._end_and_work, request, missed)
             else:
                 self._begin(request, work)
+
+    def _read_inputs(self, request: RunRequest, work: Work) -> pb.Outcome | None:
+        """Check the results of other calls that a run has got. Return its outcome if one is not there."""
+        given, sources = request.arguments(), list[Work]()
+        for id, answer in sorted((request.dag_inputs() if request.header.is_dag else given.inputs).items()):
+            result: bytes | None = answer
+            try:
+                if answer_forms.is_blob(answer):
+                    result = self.machine.open(answer_forms.blob_in(answer), self)
+                elif not answer_forms.is_result(answer):
+                    result = self.world.store.values[answer_forms.at_key(answer).key]
+            except TimeoutError:
+                return pb.Outcome(kind=pb.Outcome.NO_INPUT, error=id)
+            if result is None:
+                return pb.Outcome(kind=pb.Outcome.NO_INPUT, error=id, value=answer)
+            sources.append(source := self.world.named[id])
+            require(b"ERROR" not in result and source.is_right(result), "an input is right", work, result)
+        if request.is_first:
+            require({*sources} == {*work.inputs}, "a call gets all its inputs", work, sources)
+            self.world.seen["a call runs with inputs"] += bool(sources)
+        return None
+
+    def _end_and_work(self, request: RunRequest, outcome: pb.Outcome) -> None:
+        self._end(request, outcome)
+        self._work()
 
     def _begin(self, request: RunRequest, work: Work) -> None:
         fails, run_s = work.start(request.function), work.run_s * (0.5 + self.world.rng.random())
@@ -208,6 +287,10 @@ class Executor(_AnyExecutor):
             self._end(request, pb.Outcome(kind=pb.Outcome.INVALID))
         elif header.has_next:
             self._end(request, cb.Arguments(values=[result]).SerializeToString())
+        elif header.is_for_caller and work.is_large:
+            name = blob_name("ingress", self.session, request.number)
+            answer = self.machine.add(name, result.SerializeToString(), work, self.origin)
+            self._end(request, pb.Outcome(value=answer))
         elif header.is_for_caller and work.run_s >= 1:
             self._end(request, pb.Outcome(value=result.SerializeToString(), stored=b""))
         else:

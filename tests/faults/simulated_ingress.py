@@ -14,9 +14,11 @@ from typing import Any, Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import table as events
+from ray_sched.core.calls.blobs import AWAY_S
 from ray_sched.core.calls.call import SENT, Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
+from ray_sched.core.calls.inputs import NOT_STORED
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
 from ray_sched.core.calls.table import CallTable, Record
@@ -27,9 +29,11 @@ from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import Counts, Peer
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
 from tests.faults.simulated_executors import CRASHED, Executor
+from tests.faults.simulated_machines import check_loss
 from tests.faults.simulated_world import DAGS, DELAY_S, LATE_S, Act, Process, Work, World, require
 
 PROMISED_S: Final = 5.0
@@ -95,7 +99,7 @@ class Journal:
 
 def _rows(table: CallTable) -> list[tuple[Any, ...]]:
     return [
-        (id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks)
+        (id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.inputs)
         for id, c in table.calls.items()
     ]
 
@@ -124,6 +128,10 @@ class Rules:
                 self.works[id].was_handed_over = True
             elif event == events.CANCEL and id in self.works:
                 self.works[id].keys_freed += bool(self.works[id].options.key)
+            elif event == events.REMAKE:
+                self.ended.remove(id)
+                self.works[id].was_made_again = True
+                check_loss(self.works[id], self._world)
             elif event == events.RETRY:
                 self._check_loss(table.calls[id], detail[2])
             elif event == events.END and values is None:  # it is refused
@@ -147,8 +155,20 @@ class Rules:
         require(call.id not in self.ended, "a call ends once", call.id)
         self.ended.add(call.id)
         work.endings.append(answer)
+        work.has_failed |= kind != pb.Outcome.DONE
         if kind == pb.Outcome.DONE:
-            require(work.is_right(answer), "a result is right", work, answer)
+            require(work.is_right(self._world.result_in(answer)), "a result is right", work, answer)
+        elif (remote := cb.Value.FromString(answer).error).input_id:
+            source = self.works[remote.input_id]
+            self._world.seen["a call fails with its input"] += 1
+            require(work.needs(source), "an error names an input of its call", work, source)
+            if remote.cause != cb.RemoteError.RESULT_LOST:
+                require(source.has_failed, "an error names the call that has caused it", work, source)
+            elif NOT_STORED in error:
+                require(self._world.store.had_faults, "an error has a cause", work, error)
+            else:
+                check_loss(source, self._world)
+                require("retries" in error or source.has_files, "a lost result is made again", source, error)
         elif kind == pb.Outcome.FAILED:
             is_loss = error in (ENDED, SILENT, CRASHED) or (len(work.invalid) == 2 and "counts" in error)
             require(is_loss or (work.failures and error == work.failure), "an error has a cause", work, error)
@@ -280,6 +300,11 @@ class Ingress(Process):
                 if life == executor.life and self.rules.sent_at.get(call.id, now) < judged_at:
                     gone_at = min(gone_at, max(judged_at, self._restored_at))
                 require(now <= gone_at + PROMISED_S, "a call of an executor that is gone goes on", call.id)
+        for machine in self.world.machines.values():
+            heard_at = max(
+                self._restored_at, *[self._heard_at.get(e.address, 0.0) for e in machine.executors]
+            )
+            machine.was_away |= now - heard_at >= min(timeout_s, AWAY_S) and not machine.has_left
         self.handler.tick(now)
 
     # --- messages ---
@@ -343,6 +368,9 @@ class Ingress(Process):
         for write in writes:
             if write.call is not None:
                 self.handler.owner.results.on_written(write, "", self.world.now)
+
+    def remove(self, key: str) -> None:
+        self.world.store.values.pop(key, None)
 
     def probe(self, address: Address) -> None:
         executor, now = self.world.executors[address], self.world.now

@@ -8,17 +8,21 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
+from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.in_flight import InFlight
 from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.future import LargeResult
 from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
 from ray_sched.core.calls.programs import detached
-from ray_sched.errors import KeyMissingError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.errors import ExecutionError, KeyMissingError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization.values import error_in
+from ray_sched.wire import answer_forms, message_types
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import message_types
 from ray_sched.wire.codec import ACCEPTED, OK, Reply
+from tests.faults.simulated_machines import check_loss, fetch, read_stored
 from tests.faults.simulated_world import DAGS, Process, Work, World, require
 
 TIMEOUT_S: Final = 8.0
@@ -28,6 +32,8 @@ _METHODS: Final = {
     message_types.CONFIRMATION: "on_confirmation",
     message_types.LOOKUP: "on_lookup",
     message_types.CANCELLATION: "on_cancellation",
+    message_types.LOCATE: "on_locate",
+    message_types.RELEASE: "on_release",
 }
 OnReply = Callable[[list[bytes] | RaySchedError], None]
 
@@ -51,12 +57,21 @@ class Future:
     """Checks what `InFlight` gives it. It is also the call's `Items`."""
 
     call: OpenCall
+    ref: cb.BlobRef
     file = None
+    has_callbacks = False
 
     def __init__(self, program: Program, work: Work, id: str, is_own: bool) -> None:
         self.id, self.key, self.what = id, work.result_key or None, work.name
         self.work = work
-        self.is_done = False
+        self.is_done = self.is_dropped = False
+        self.reads = 0
+        """How many are under way."""
+        self.large: LargeResult | None = None
+        self.at_hand: bytes | None = None
+        self._raw = b""
+        self._error: BaseException | None = None
+        self._callbacks: list[Callable[[Future], None]] = []
         self._program = program
         self._is_own = is_own
         self._attempts: set[bytes] = set()
@@ -65,15 +80,22 @@ class Future:
         self._attempts.add(progress.item)
         require(len(self._attempts) == 1, "all items of a stream come from one attempt", self.work)
 
-    def set_result(self, result: bytes | LWW | Callable[[], LWW]) -> None:
+    def set_result(self, result: bytes | LWW | LargeResult | Callable[[], LWW]) -> None:
         work, world = self.work, self._program.world
+        if isinstance(result, LargeResult):
+            read: Any = result._read
+            self.large, self.ref, work.are_files_gone = result, read.args[1], True
+            self._end()
+            return
         try:
             result = result() if callable(result) else result
         except RaySchedError as error:
             self.set_exception(error)
             return
+        self.at_hand, self._raw = (result, result) if isinstance(result, bytes) else (None, result.value)
+        self._error = error_in(cb.Value.FromString(self._raw))
         self._end()
-        check_answer(work, result if isinstance(result, bytes) else result.value)
+        check_answer(work, self._raw)
         world.seen["a caller gets an answer" if self._is_own else "a call is found by another program"] += 1
         if work.result_key and self._is_own and not work.was_handed_over and isinstance(result, bytes):
             require(world.store.values.get(work.result_key) == result, "a result is stored first", work)
@@ -81,9 +103,13 @@ class Future:
             world.store.put(work.result_key, OVERWRITTEN if work.is_overwritten else result)
 
     def set_exception(self, error: BaseException) -> None:
+        self._error = error
         self._end()
         self.work.are_files_gone = True
-        if isinstance(error, TimedOutError):  # the call or its arguments were not accepted in time
+        if any(error is each.exception() for each in self.call.dependencies.futures.values()):
+            self._program.world.seen["a call fails with its input in its program"] += 1
+            has_cause = True
+        elif isinstance(error, TimedOutError):  # the call or its arguments were not accepted in time
             self.work.may_be_cancelled |= self.work.has_files
             has_cause = not self.call.is_accepted or self.work.has_files
         elif isinstance(error, KeyMissingError):
@@ -95,6 +121,26 @@ class Future:
     def _end(self) -> None:
         require(not self.is_done, "a future ends once", self.id)
         self.is_done = True
+        for callback in self._callbacks:
+            self._program.after(0.0, callback, self)
+
+    # --- for calls that have it as an input ---
+
+    def add_done_callback(self, callback: Callable[[Future], None]) -> None:
+        callback(self) if self.is_done else self._callbacks.append(callback)
+
+    def cancelled(self) -> bool:
+        return False
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def raw(self, timeout_s: float) -> bytes:
+        if self.large is not None:
+            require(self._program.was_taken_for_dead, "the Ingress knows the results of futures", self.work)
+            self._error = ExecutionError(UNKNOWN)
+            raise self._error
+        return self._raw
 
 
 class Program(Process):
@@ -122,7 +168,9 @@ class Program(Process):
 
     @property
     def is_settled(self) -> bool:
-        return not self.is_up or (not self.is_leaving and all(future.is_done for future in self.futures))
+        return not self.is_up or (
+            not self.is_leaving and all(f.is_done and not f.reads for f in self.futures)
+        )
 
     # --- what the user does ---
 
@@ -144,8 +192,72 @@ class Program(Process):
         arguments = arguments_of(work, work.has_files).SerializeToString()
         call = self._open(future, header.SerializeToString(), arguments)
         call.options, call.has_files = work.options, work.has_files
+        self.world.named[future.id] = work
+        if work.inputs:
+            call.dependencies = ArgumentDependencies()
+            sources: Any = map(self._future_of, work.inputs)
+            call.dependencies.futures = {each.id: each for each in sources}
         self.calls.unfinished[call.future] = call
         self.calls.send(call)
+
+    def _future_of(self, work: Work) -> Future | None:
+        return next((each for each in self.futures if each.work is work and each.call.header), None)
+
+    def drop(self, work: Work) -> None:
+        """Let go of a future. It is freed when it is done, and no open call and no read has it."""
+        if (future := self._future_of(work)) is None or future.is_dropped:
+            return
+        is_used = any(not each.is_done and work in each.work.inputs for each in self.futures)
+        if not future.is_done or is_used or future.reads:
+            self.after(0.1, self.drop, work)
+        elif future.large is not None:
+            future.large, future.is_dropped = None, True
+            self.calls.large_results.held.pop(future.id, None)
+            self.calls.large_results.release(future.id)
+
+    def read(self, work: Work) -> None:
+        """Read a large result as `LargeResults` does, but without blocking."""
+        if (future := self._future_of(work)) is not None and future.large is not None:
+            future.reads += 1
+            self._fetch(future, future.ref)
+
+    def _fetch(self, future: Future, ref: cb.BlobRef) -> None:
+        try:
+            content = fetch(ref.name, ref.origins[:1], self) if self._connection == 1 else None
+            content = content or read_stored(ref.key, self)
+        except TimeoutError:
+            self.after(0.5, self._fetch, future, ref)
+            return
+        if content is not None:
+            self._on_read(future, content)
+        else:
+            self.after(0.25, self._locate, future, ref.key or ref.name)
+
+    def _locate(self, future: Future, unreachable: str) -> None:
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if not isinstance(reply, RaySchedError) and NOT_STORED.encode() in reply[1]:
+                require(self.world.store.had_faults, "an error has a cause", future.work)
+                future.reads -= 1
+            elif isinstance(reply, RaySchedError) or reply[1] or not reply[0]:
+                self.after(0.25, self._locate, future, unreachable)
+            elif answer_forms.is_blob(reply[0]):
+                self._fetch(future, answer_forms.blob_in(reply[0]))
+            else:
+                self._on_read(future, reply[0])
+
+        parts = [pb.Locate(id=future.id, unreachable=unreachable).SerializeToString(), message_types.LOCATE]
+        self.send_request(0, parts, "locate", 2.0, on_reply)
+
+    def _on_read(self, future: Future, result: bytes) -> None:
+        future.reads -= 1
+        self.world.seen["a program reads a large result"] += 1
+        error = cb.Value.FromString(result).error
+        if error.cause != cb.RemoteError.RESULT_LOST or error.input_id:
+            check_answer(future.work, result)
+        elif UNKNOWN.encode() in result:
+            require(self.was_taken_for_dead, "the Ingress knows the results of futures", future.work)
+        else:
+            check_loss(future.work, self.world)
 
     def find(self, work: Work) -> None:
         """Wait for another program's call whose result is kept."""
@@ -249,7 +361,9 @@ class Program(Process):
             self.on_result(parts[0].decode(), parts[1])
 
     def without_files(self, header: Header, arguments: bytes) -> bytes:
-        return arguments_of(self.world.work_in(arguments), False).SerializeToString()
+        given = arguments_of(self.world.work_in(arguments), False)
+        given.inputs.update(given.FromString(arguments).inputs)
+        return given.SerializeToString(deterministic=True)
 
 
 class OriginalProgram(Process):

@@ -13,6 +13,7 @@ from typing import Any, Final
 from ray_sched.client.options import Options
 from ray_sched.kvs.lattices import LWW
 from ray_sched.sim.clock import Clock
+from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.dags import dag
 
@@ -85,6 +86,12 @@ class Work:
     is_stream: bool
     has_files: bool
     result_key: str
+    inputs: list[Work] = field(default_factory=list)
+    is_large: bool = False
+    makers: list[Any] = field(default_factory=list)
+    """The machines that have made its large result."""
+    was_made_again: bool = False
+    has_failed: bool = False
     starts: Counter[str] = field(default_factory=Counter)
     """By function."""
     keys_freed: int = 0
@@ -98,8 +105,14 @@ class Work:
     """The answers with which the Ingress has ended its calls."""
 
     def __repr__(self) -> str:
-        shown = {name: value for name, value in vars(self).items() if value and name != "endings"}
-        return str(shown | {"options": " ".join(str(self.options.message()).split())})
+        fields = vars(self) | {
+            "options": " ".join(str(self.options.message()).split()), "endings": (),
+            "inputs": [each.token for each in self.inputs], "makers": [each.ip for each in self.makers],
+        }  # fmt: skip
+        return str({name: value for name, value in fields.items() if value})
+
+    def needs(self, other: Work) -> bool:
+        return any(each is other or each.needs(other) for each in self.inputs)
 
     def start(self, function: str) -> str:
         """Count a run, and return how it fails; "" if it does not."""
@@ -147,6 +160,7 @@ class Process:
                 link.messages.clear()
 
     def break_connections(self) -> None:
+        self.world.had_broken_connections = True
         for link in self.world.links.values():
             if link.is_lossy and self in (link.sender, link.receiver):
                 link.messages.clear()
@@ -172,6 +186,7 @@ class Process:
             link = world.links[key] = Link(self, to, is_lossy)
         at, copies = world.now + rng.expovariate(1 / DELAY_S), 1
         if world.fault_rate and (chance := rng.random() / world.fault_rate) < 3:
+            world.had_faulty_messages = True
             if chance < 1:
                 at += rng.random() * LATE_S
             elif is_lossy:
@@ -223,8 +238,17 @@ class Store:
         self.values: dict[str, bytes] = {}
         self.down_until = 0.0
         """Until then the writes of the Ingress wait."""
+        self.full_until = 0.0
+        """Until then it refuses large results."""
         self._world = world
         self._readers = defaultdict[str, list[concurrent.futures.Future[LWW]]](list)
+
+    @property
+    def had_faults(self) -> bool:
+        return bool(self.down_until or self.full_until)
+
+    def fill(self, until: float) -> None:
+        self.full_until = until
 
     def put(self, key: str, value: bytes) -> None:
         self.values[key] = value
@@ -254,9 +278,17 @@ class World(Clock):
         self.rng = random.Random(seed)
         self.fault_rate = 0.0
         """The share of messages that are late. As many are lost, and as many repeated."""
+        self.had_faulty_messages = self.had_broken_connections = False
+        self.has_direct_links = True
+        """Whether machines can fetch large results from each other."""
+        self.machines: dict[str, Any] = {}
+        self.contents: dict[str, bytes] = {}
+        """All large results that were ever made, by name."""
         self.links: dict[object, Link] = {}
         self.store = Store(self)
         self.works: dict[bytes, Work] = {}
+        self.named: dict[str, Work] = {}
+        """By the ids of futures."""
         self.seen: Counter[str] = Counter()
         """What has happened, and how often."""
         self.ingress: Any = None
@@ -268,6 +300,9 @@ class World(Clock):
         token = _TOKEN.search(data)
         assert token is not None, data
         return self.works[token[0]]
+
+    def result_in(self, answer: bytes) -> bytes:
+        return self.contents[answer_forms.blob_in(answer).name] if answer_forms.is_blob(answer) else answer
 
     def monotonic(self) -> float:
         return self.now

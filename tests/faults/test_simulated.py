@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 import textwrap
 from collections import Counter
 from typing import Any
@@ -43,6 +42,16 @@ RARE = (
     "a call is found by another program",
     "a program ends with open calls",
     "an original client's call is accepted",
+    "a call runs with inputs",
+    "a call fails with its input",
+    "a call fails with its input in its program",
+    "an input cannot be fetched",
+    "a large result is copied to another machine",
+    "a large result is copied to the store",
+    "a large result is gone",
+    "the store refuses a large result",
+    "a program reads a large result",
+    "an idle executor leaves",
 )
 """The usual number of seeds has to reach all of these."""
 
@@ -98,7 +107,7 @@ def test_the_simulation_finds_a_bug(
     source = textwrap.dedent(inspect.getsource(getattr(owner, method)))
     assert source.count(right) == 1
     changed: dict[str, Any] = {}
-    exec(source.replace(right, wrong), vars(sys.modules[getattr(owner, method).__module__]), changed)
+    exec(source.replace(right, wrong), vars(inspect.getmodule(owner)), changed)
     monkeypatch.setattr(owner, method, changed[method])
     with pytest.raises(AssertionError, match=rule):
         for seed in range(1, 1 + USUAL_SEEDS):

@@ -1,0 +1,93 @@
+"""The machines of the simulation of faults, with their folders of large results."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.faults.simulated_world import Process, Work, World, require
+
+
+class Machine:
+    """It takes the place of `MachineBlobs` for all its executors."""
+
+    def __init__(self, world: World, ip: str) -> None:
+        self.ip = ip
+        self.folder: dict[str, bytes] = {}
+        self.executors: list[Any] = []
+        self.was_away = False
+        """Whether the Ingress has not heard of it for so long that it may count as gone."""
+        self._world = world
+        world.machines[ip] = self
+
+    @property
+    def has_left(self) -> bool:
+        """Whether its last executors had the time to hand its results over."""
+        return all(each.has_left for each in self.executors)
+
+    @property
+    def may_have_lost_results(self) -> bool:
+        world = self._world
+        is_disturbed = (
+            world.had_faulty_messages or world.seen["the Ingress is killed"] or world.store.had_faults
+        )
+        return self.was_away or (
+            self.has_left and bool(is_disturbed or any(e.cut_until for e in self.executors))
+        )
+
+    def add(self, name: str, content: bytes, work: Work, origin: str) -> bytes:
+        """Write a result, and return its answer."""
+        self.folder[name] = self._world.contents[name] = content
+        work.makers.append(self)
+        size = self._world.rng.choice([100_000, 5_000_000])
+        return answer_forms.of_blob(cb.BlobRef(name=name, size=size, machines=[self.ip], origins=[origin]))
+
+    def open(self, ref: cb.BlobRef, reader: Process) -> bytes | None:
+        """Return a result from here, from another machine or from the store. Raises TimeoutError."""
+        world = self._world
+        if ref.name not in self.folder:
+            content = fetch(ref.name, ref.origins, reader) if world.has_direct_links else None
+            if content is None and (content := read_stored(ref.key, reader)) is None:
+                return None
+            world.seen["a large result is copied to another machine"] += 1
+            self.folder[ref.name] = content
+        return self.folder[ref.name]
+
+    def keep(self, name: str) -> pb.KeptBlob:
+        store = self._world.store
+        if name not in self.folder:
+            return pb.KeptBlob(name=name, is_missing=True)
+        if self._world.now < max(store.down_until, store.full_until):
+            self._world.seen["the store refuses a large result"] += 1
+            return pb.KeptBlob(name=name, error="it is full")
+        self._world.seen["a large result is copied to the store"] += 1
+        store.put(BLOBS + name, self.folder[name])
+        return pb.KeptBlob(name=name)
+
+
+def fetch(name: str, origins: Any, reader: Process) -> bytes | None:
+    world = reader.world
+    for origin in origins:
+        for server in [each for each in world.executors.values() if each.is_up and each.origin == origin]:
+            if max(server.cut_until, reader.cut_until) <= world.now and name in server.machine.folder:
+                return bytes(server.machine.folder[name])
+    return None
+
+
+def read_stored(key: str, reader: Process) -> bytes | None:
+    """Raises TimeoutError."""
+    world = reader.world
+    if key and max(world.store.down_until, reader.cut_until) > world.now:
+        raise TimeoutError
+    return world.store.values.get(key)
+
+
+def check_loss(work: Work, world: World) -> None:
+    """The Ingress says that a large result is gone."""
+    world.seen["a large result is gone"] += 1
+    was_freed = any(each.was_made_again for each in world.works.values() if work in each.inputs)
+    is_lost = any(machine.may_have_lost_results for machine in work.makers)
+    require(was_freed or is_lost, "a large result is lost only with its machine", work)
