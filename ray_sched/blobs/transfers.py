@@ -55,7 +55,7 @@ class BlobServer:
     """Serves what `content_of` returns for a name; that raises OSError for unknown ones.
 
     `verbs` answer further requests. `on_idle` is called when none has come for `shared_files.SPARE_S`.
-    Raises OSError if it cannot listen.
+    It listens at `port` if that is free, and else at any. Raises OSError if it cannot listen.
     """
 
     def __init__(
@@ -65,6 +65,7 @@ class BlobServer:
         content_of: Callable[[str], shared_files.Content],
         verbs: Mapping[str, Callable[[str], str]] | None = None,
         on_idle: Callable[[], None] = lambda: None,
+        port: int = 0,
     ) -> None:
         self._content_of, self._verbs, self._on_idle = content_of, verbs or {}, on_idle
         self._token = secrets.token_hex(8)
@@ -76,7 +77,10 @@ class BlobServer:
         try:
             if keys is not None:
                 keys.bind(socket, FROM_EXECUTORS)
-            socket.bind(f"tcp://{ip}:*")
+            try:
+                socket.bind(f"tcp://{ip}:{port or '*'}")
+            except zmq.ZMQError:
+                socket.bind(f"tcp://{ip}:*")
         except zmq.ZMQError as error:
             self._authenticator.close()
             self._context.destroy(0)

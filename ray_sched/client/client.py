@@ -496,7 +496,7 @@ class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
         if error is not None and not self.is_shared and self.is_connected:
             for mapped in self._maps:
                 mapped.stop()
-            self.calls.cancel_all()
+            self.calls.cancel_all(self.calls.unfinished())
             self.close()
         else:
             self.shutdown(wait=not self.is_shared)

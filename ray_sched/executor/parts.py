@@ -152,7 +152,7 @@ class Components:
         self.reports = Reports(
             config, ip, tid, kind, time.monotonic(), self.load, journal, keys, replaces_process=has_ended
         )
-        self.blobs = MachineBlobs(config, ip, keys, self.kvs, self.reports.kept)
+        self.blobs = MachineBlobs(config, ip, tid, keys, self.kvs, self.reports.kept)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED

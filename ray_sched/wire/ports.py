@@ -157,6 +157,12 @@ EXECUTOR: Final = (
 LAYOUTS: Final = {layout.name: layout for layout in (CLASSIC, WIDE, HIGH)}
 
 
+def blob_port(tid: int) -> int:
+    """Return the port at which an executor serves large results, in every layout: the last of its
+    `OWN_PORTS`."""
+    return OWN_PORTS[tid % len(OWN_PORTS)] + OWN_PORTS.step - 1
+
+
 def check_executor_address(ip: str, tid: int) -> None:
     """Raise BadMessageError unless `ip` is an IP address and `tid` the number of a thread."""
     try:

@@ -69,6 +69,7 @@ def table(owner: str) -> Iterator[tuple[str, Collection[int], set[str]]]:
         yield "work", {base + tid for base in work for tid in range(2)}, {GROUP}
         others = {base + tid for base in (layout.trigger, layout.user_message) for tid in range(2)}
         yield "trigger, user messages", others, {EXECUTOR, GROUP}
+        yield "large results", {*map(ports.blob_port, range(2))}, {EXECUTOR, GROUP}
     for purpose, base in (("values", ports.KVS_CLIENT_RESPONSE), ("addresses", ports.KVS_CLIENT_ADDRESS)):
         yield purpose, range(base, base + ports.KVS_CLIENT_OFFSETS), {GROUP}
     if owner != EXECUTOR:

@@ -27,20 +27,17 @@ from typing import Any, Final
 import cloudpickle
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.client.calls.in_flight import MAX_NAMES as MAX_IDS
-from ray_sched.client.calls.sending import CANCEL_S
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.captured import is_code
-from ray_sched.errors import BadMessageError, OtherPythonError, RaySchedError
+from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.pickling import by_value
 from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
-from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import BATCH_CALLS
 
 OPTIONS: Final = ("retries", "retry_on", "time_limit_s", "priority", "executor", "limit")
@@ -284,11 +281,7 @@ class _GraphCalls:
     def cancel(self) -> None:
         """Cancel the calls that no executor has yet."""
         futures, self._open = [*reversed(self._open)], {}  # or later ones take the places of earlier ones
-        in_flight = self._client.calls._open
-        with contextlib.suppress(RaySchedError):
-            ids = [future.id for future in futures if future.id in in_flight.sent or not future.cancel()]
-            for start in range(0, len(ids), MAX_IDS):
-                in_flight.cancel(ids[start : start + MAX_IDS], pb.Cancellation.WAITING, CANCEL_S)
+        self._client.calls.cancel_all(futures)
 
     def _add(self, key: Key, node: Any) -> None:
         """Add the call for a task to the batch. The calls before it go first, unless they are alike."""

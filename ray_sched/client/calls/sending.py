@@ -404,9 +404,9 @@ class Calls:
             [id], pb.Cancellation.RUNNING if force else pb.Cancellation.WAITING, timeout_s
         )
 
-    def cancel_all(self) -> None:
-        """Cancel the calls that no executor has yet, without waiting for each."""
-        ids = [future.id for future in self.unfinished()]
+    def cancel_all(self, futures: Sequence[Future[Any]]) -> None:
+        """Cancel those calls that no executor has yet, without waiting for each."""
+        ids = [future.id for future in futures if future.id in self._open.sent or not future.cancel()]
         with contextlib.suppress(RaySchedError):
             for start in range(0, len(ids), MAX_NAMES):
                 self._open.cancel(ids[start : start + MAX_NAMES], pb.Cancellation.WAITING, CANCEL_S)

@@ -26,7 +26,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.ports import MAX_VALUE_BYTES
+from ray_sched.wire.ports import MAX_VALUE_BYTES, blob_port
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +41,7 @@ class MachineBlobs:
         self,
         config: Config,
         ip: str,
+        tid: int,
         keys: Keys | None,
         kvs: KvsClient,
         on_kept: Callable[[pb.KeptBlob], None],
@@ -57,7 +58,9 @@ class MachineBlobs:
         self._server: BlobServer | None = None
         try:
             self._folder()
-            self._server = BlobServer(ip, keys, lambda name: self._folder().content_of(name))
+            self._server = BlobServer(
+                ip, keys, lambda name: self._folder().content_of(name), port=blob_port(tid)
+            )
         except OSError as error:
             logger.warning("Large results travel in messages: %s", error)
         self.origin = "" if self._server is None else self._server.origin
