@@ -13,7 +13,14 @@ from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from ray_sched.blobs.shared_files import Content
-from ray_sched.errors import BadMessageError, KeyMissingError, NotRunningError, TimedOutError, why_command
+from ray_sched.errors import (
+    BadMessageError,
+    DeadlockError,
+    KeyMissingError,
+    NotRunningError,
+    TimedOutError,
+    why_command,
+)
 from ray_sched.kvs.lattices import (
     Lattice,
     OrderedSetLattice,
@@ -105,6 +112,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     _waiting: Any = ()
     locks: frozenset[str] = frozenset()
     """Not for users: the locks that the call needs, and that its caller has."""
+    stays_open: Callable[[str], bool]
+    """With `locks`: returns whether the call with an id does not end soon."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -307,8 +316,13 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def check_wait(self) -> None:
         """Not for users: raise DeadlockError if this thread would wait for ever."""
-        if self.locks and not self._has_ended():
-            nesting.check_wait(self.locks, self.what)
+        for lock, (holder, is_own) in nesting.held_locks().items() if self.locks else ():
+            if lock in self.locks and not self._has_ended() and (is_own or self.stays_open(holder)):
+                who = "this call has" if is_own else f"call {holder} has, and that may wait for this one"
+                raise DeadlockError(
+                    f"{self.what} needs the lock {lock!r}, which {who}: call the Python function directly, "
+                    "or do not wait for the result" + ("" if is_own else ", or make this call a job")
+                )
 
     def _has_ended(self) -> bool:
         return self._state in _ENDED  # `done` of the standard library takes a lock for it, three times a call

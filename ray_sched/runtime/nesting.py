@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from ray_sched.errors import BadMessageError, DeadlockError, NotRunningError
+from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
 
@@ -51,8 +51,8 @@ class Caller:
     """The id of the program that called it; "" if it has none."""
     library: Any = None
     """What functions from `Client.register` get as their first argument."""
-    request: Any = None
-    """The call that it runs for now."""
+    requests: Sequence[Any] = ()
+    """The calls that it runs for now: one, or a batch."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
 
@@ -147,22 +147,18 @@ def program_of_calls() -> str:
     return "" if function is None else function.program
 
 
-def held_locks() -> frozenset[str]:
-    """Return the locks of this thread's call, and of the calls that may wait for it."""
-    function = current()
-    if function is None or function.request is None:
-        return frozenset()
-    header = function.request.header
-    return frozenset(filter(None, (header.options.lock, *header.fields.outer_locks)))
+def held_locks() -> dict[str, tuple[str, bool]]:
+    """Return the locks of this thread's calls, and of the calls that have made them and may wait for them.
 
-
-def check_wait(locks: frozenset[str], what: str) -> None:
-    """Raise DeadlockError if this thread must not wait for a call that needs these locks."""
-    for lock in locks and locks & held_locks():
-        raise DeadlockError(
-            f"{what} needs the lock {lock!r}, which this call or one of its callers has, so it would wait "
-            "for ever: call the Python function directly, do not wait for the result, or make this call a job"
-        )
+    Each comes with the id of its call, and with whether that is one of this thread.
+    """
+    function, locks = current(), {}
+    for request in function.requests if function is not None else ():
+        locks.update({lock: (id, False) for lock, id in request.header.fields.outer_locks.items()})
+    for request in function.requests if function is not None else ():
+        if lock := request.header.options.lock:
+            locks[lock] = request.id, True
+    return locks
 
 
 _NO_ROOM_NEEDED = contextlib.nullcontext()

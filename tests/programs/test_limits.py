@@ -12,6 +12,7 @@ import ray_sched
 from ray_sched.errors import BadMessageError, DeadlockError, NoSuchLimitError, TimeLimitError
 from tests.commands import run
 from tests.programs.conftest import HOST
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -106,6 +107,35 @@ def test_a_call_that_is_stopped_has_ended_when_the_next_one_starts(client, tmp_p
     stopped = client.function(write_for_ever).options(lock="log", time_limit_s=0.5)()
     following = client.function(grows).options(lock="log")()
     assert isinstance(stopped.exception(), TimeLimitError) and following.result() is False
+
+
+@pytest.mark.parametrize("rule", [{"lock": "async"}, {"limit": "async"}])
+def test_a_stopped_async_call_has_cleaned_up_when_the_next_one_starts(client, tmp_path, rule):
+    async def roll_back():
+        try:
+            await asyncio.sleep(1000)
+        finally:
+            await asyncio.sleep(0.2)
+            (tmp_path / "clean").touch()
+
+    client.limit("async", concurrency=1)
+    stopped = client.function(roll_back).options(time_limit_s=0.2, **rule)()
+    following = client.function((tmp_path / "clean").exists).options(**rule)()
+    assert isinstance(stopped.exception(), TimeLimitError) and following.result()
+
+
+def test_a_batch_has_the_locks_of_all_its_calls(client):
+    inner = client.function(abs).options(lock="second")
+    batch = client.function(lambda items: [inner(-1).result() for _ in items], batch_size=2, batch_wait_s=60)
+    futures = [batch.options(lock=lock)(0) for lock in ("first", "second")]
+    assert all(isinstance(future.exception(), DeadlockError) for future in futures)
+
+
+def test_a_call_may_wait_for_the_lock_of_a_caller_that_has_ended(client, tmp_path):
+    inner = client.function(abs).options(lock="was held")
+    follow_up = client.function(lambda: (tmp_path / str(inner(-1).result())).touch())
+    client.function(lambda: str(follow_up())).options(lock="was held")().result()
+    eventually((tmp_path / "1").exists, "the follow-up has its result")
 
 
 def test_waiting_for_a_call_with_the_same_lock_is_an_error_at_once(client):

@@ -54,6 +54,8 @@ from ray_sched.wire.codec import check_name
 CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
 PAUSE_S: Final = 0.05
+ENDING_S: Final = 2.0
+"""A call with a lock that ends within this time has not waited for the calls that it has made."""
 FAR_STAY_BYTES: Final = 1 << 20
 """A program on another machine gets smaller results at once, unless their calls have inputs: to fetch each of
 them would take a round trip."""
@@ -256,9 +258,11 @@ class Calls:
             call.context = contextvars.copy_context()
         if nesting.home is not None and (held := nesting.held_locks()):
             needed = [each.locks for each in call.dependencies.futures.values()]
-            future.locks = held & frozenset([options.lock or ""]).union(*needed)
+            future.locks = frozenset([options.lock or ""]).union(*needed).intersection(held)
+            future.stays_open = partial(self._stays_open, call.timeout_s)
             if not options.detached:
-                call.header += pb.CallHeader(outer_locks=sorted(held)).SerializeToString()
+                outer = {lock: id for lock, (id, _) in held.items()}
+                call.header += pb.CallHeader(outer_locks=outer).SerializeToString()
         unfinished[future] = call
         if not self._has_called:
             self._on_first_call()
@@ -335,7 +339,7 @@ class Calls:
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
         future = self.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
-        future.locks = locks
+        future.locks, future.stays_open = locks, partial(self._stays_open, call.timeout_s)
         return future
 
     def future_of_job(self, what: str, id: str, timeout_s: float) -> Future[Any]:
@@ -366,6 +370,12 @@ class Calls:
             raise NotRunningError("the call was made before a fork: only the parent process gets its result")
         self.batches.send()
         self._connection.receive_until(is_done, timeout_s)
+
+    def _stays_open(self, timeout_s: float, id: str) -> bool:
+        until = time.monotonic() + ENDING_S
+        while (is_open := self._open.state_of(id, timeout_s) not in ("", DONE)) and time.monotonic() < until:
+            time.sleep(PAUSE_S)
+        return is_open
 
     def _is_running(self, future: Future[Any]) -> bool:
         call = self._open.sent.get(future.id)

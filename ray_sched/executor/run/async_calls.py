@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.core.executing.load import ExecutorLoad
@@ -46,6 +47,8 @@ class AsyncCall:
     """Takes the result, or a `Failed`. None when that is done."""
     task: asyncio.Task[Any] | None = None
     stopped_at: float = math.inf
+    answer: Callable[[], None] | None = None
+    """Answers a stopped call with a lock or a limit, which it keeps until its task has ended."""
 
 
 _state: contextvars.ContextVar[ProcessState | None] = contextvars.ContextVar("state", default=None)
@@ -136,7 +139,10 @@ class AsyncCalls:
         if finish is not None:
             call.stopped_at = time.monotonic()
             self._running_loop().call_soon_threadsafe(lambda: call.task and call.task.cancel())
-            finish(Failed(error))
+            if call.request.header.is_ruled:
+                call.answer = partial(finish, Failed(error))
+            else:
+                finish(Failed(error))
 
     def is_stuck(self, call: AsyncCall, now: float) -> bool:
         """Return whether a stopped call goes on, and not because another call keeps it from ending."""
@@ -147,7 +153,7 @@ class AsyncCalls:
     def close(self) -> None:
         """Send no further results."""
         for call in self.all.copy():
-            call.finish = None
+            call.finish = call.answer = None
         loop, self._loop = self._loop, None
         if loop is not None:
             loop.call_soon_threadsafe(loop.stop)
@@ -227,6 +233,8 @@ class AsyncCalls:
             try:
                 if finish is not None:
                     finish(result)
+                elif call.answer is not None:
+                    call.answer()
             finally:
                 del self.all[call]
                 self._count(call.request.header.depth, -1)

@@ -328,7 +328,7 @@ class RunThread:
             if is_long and self._outcomes.has_news:
                 self._reports.status()
             caller.depth, caller.make_room = function.depth, partial(running.waiting, function)
-            caller.program, caller.request = program_of(first.id), first
+            caller.program, caller.requests = program_of(first.id), run.requests
             if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
                 caller.program = ""  # the calls that it makes must not end with one of these programs
             try:

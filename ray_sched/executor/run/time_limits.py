@@ -62,7 +62,10 @@ class TimeLimits:
             with parts.lock:
                 parts.async_calls.stop(call, error)
                 if parts.async_calls.is_stuck(call, now):
-                    call.stopped_at = math.inf
+                    call.stopped_at, parts.reports.is_ending = math.inf, True
+                    answer, call.answer = call.answer, None
+                    if answer is not None:
+                        answer()
                     self._exit(call.request.function)
 
     def _stop(self, function: RunningFunction, error: StoppedError) -> None:
