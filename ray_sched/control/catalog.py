@@ -17,7 +17,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -322,6 +322,11 @@ class Catalog:
             self._note(name, "DAG {} was deleted by another scheduler")
             self._store.remove_from_index(name)
             self._release_pins(name)
+
+    def keep_dags(self, names: Sequence[str]) -> None:
+        """Begin the time to live of DAGs anew. Other names are ignored."""
+        with self._lock:
+            self._used_at.update(dict.fromkeys(self._used_at.keys() & {*names}, time.monotonic()))
 
     def _expire_dags(self) -> None:
         now = time.monotonic()

@@ -239,6 +239,11 @@ class SchedulerActor:
         return self._catalog.full_update()
 
     @ray.method(concurrency_group="events")
+    def keep_dags(self, names: Sequence[str]) -> None:
+        """From the Ingress: jobs or schedules need these functions and DAGs."""
+        self._catalog.keep_dags(names)
+
+    @ray.method(concurrency_group="events")
     def dag_functions(self) -> dict[str, Sequence[str]]:
         return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
 

@@ -51,6 +51,9 @@ class JobOutside(Protocol):
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         """Remove keys from the store, and call a function in the loop, also if that has failed."""
 
+    def keep_dags(self, names: Sequence[str]) -> None:
+        """Keep the DAGs among these functions and DAGs from expiring."""
+
 
 class DiskThread:
     """A thread that works for the loop. Without `in_loop`, the work is done at once."""
@@ -197,6 +200,10 @@ class JobHandler:
         if not self._has_failed(needs):
             programs = {program for program, _ in needs.result()}
             programs.update(row.program for row in self.schedules.by_name.values())
+            names = {name for _, name in needs.result()}
+            names.update(header_of(row.header).name for row in self.schedules.by_name.values())
+            if names:
+                self._outside.keep_dags([*names])
             work = partial(self.file.renew_uses, programs, self.ledger.unix_s(now))
             self._commits.run(work, lambda result, now: self._has_failed(result), now)
 

@@ -412,6 +412,9 @@ class IngressLoop:
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         self._writer.remove_all(keys, then)
 
+    def keep_dags(self, names: Sequence[str]) -> None:
+        self._worker.notify(self._scheduler, "keep_dags", names)
+
     def probe(self, address: Address) -> None:
         def probe() -> None:
             layout = self._config.ports

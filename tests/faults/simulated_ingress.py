@@ -384,6 +384,12 @@ class Ingress(Process):
             if not self.world.callers[program.address].is_up:
                 self.after(DELAY_S, self.handler.programs.refused, program.id, self.world.now)
 
+    def keep_dags(self, names: Sequence[str]) -> None:
+        pass
+
+    def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
+        then(self.world.now)
+
     def remove_shared(self, program: str) -> None:
         """No program shares values."""
 

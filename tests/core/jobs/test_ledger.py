@@ -409,6 +409,16 @@ def test_the_store_keeps_what_open_and_failed_jobs_use(head: Head) -> None:
     assert all(kept[:9]) and not kept[-1]
 
 
+def test_the_dag_of_a_waiting_job_is_kept_each_hour(head: Head) -> None:
+    kept: list[Any] = []
+    head.keep_dags = kept.append  # type: ignore[attr-defined]
+    head.submit("a", name=CHAIN, delay_s=2.5 * HOUR)
+    for _ in range(5):
+        head.later(HOUR)
+        head.finish_all()
+    assert kept == [[CHAIN]] * 3
+
+
 # --- a stop ---
 
 
