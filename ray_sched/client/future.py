@@ -5,7 +5,9 @@ from __future__ import annotations
 import _thread
 import asyncio
 import concurrent.futures
+import contextlib
 import itertools
+import os
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -18,6 +20,7 @@ from ray_sched.errors import (
     DeadlockError,
     KeyMissingError,
     NotRunningError,
+    RaySchedError,
     TimedOutError,
     why_command,
 )
@@ -81,13 +84,18 @@ class _Waiters(list[Any]):
 class LargeResult:
     """Stands for a result that is where it was made. `read` returns it, or an error value."""
 
-    def __init__(self, owner: object, read: Callable[[], Content | bytes]) -> None:
+    def __init__(
+        self, owner: object, read: Callable[[], Content | bytes], on_taken: Callable[[], None]
+    ) -> None:
         self.owner = owner
+        self.read = read
         self.is_read = False
-        self._read = read
+        """Whether the future has the result as an object."""
+        self._on_taken = on_taken
 
     def __call__(self) -> Content | bytes:
-        result, self.is_read = self._read(), True
+        result, self.is_read = self.read(), True
+        self._on_taken()
         return result
 
 
@@ -107,6 +115,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     """
 
     numbers: ClassVar[itertools.count[int]] = itertools.count()
+    first_own: ClassVar[int] = 0
+    """Futures with lower numbers are from before a fork."""
     # Few futures need lists for these, and each object makes garbage collection slower.
     _done_callbacks: Any = ()
     _waiting: Any = ()
@@ -294,10 +304,20 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         error = self._wait(timeout)
         if error is not None:
             raise error
-        received = self._received()
+        received = self._received() if self.large is None else self._read_again(self.large)
         if isinstance(received, Content):
             return dumps(from_content(received), by_name=True)
         return received if isinstance(received, bytes) else payload_of(received)
+
+    def _read_again(self, large: LargeResult) -> Content | bytes:
+        """Prefer the result as it was made: the program may have changed its object. But a closed client
+        has let go of what was read."""
+        if self._outcome is None or self._outcome[1] is not None:
+            return large.read()
+        with contextlib.suppress(RaySchedError):
+            if isinstance(content := large.read(), Content):
+                return content
+        return dumps(self._outcome[0], by_name=True)
 
     def __await__(self) -> Generator[Any, None, R]:
         self.check_wait()
@@ -379,3 +399,11 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             return None, BadMessageError(f"the result of {self.what} cannot be read: {error}")
         refusal = as_error(result) if type(result) is tuple else None
         return (result, None) if refusal is None else (None, error_of(value, refusal, self.what, self.why))
+
+
+def _after_fork() -> None:
+    Future.first_own = next(Future.numbers)
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)

@@ -133,9 +133,9 @@ def test_a_batch_has_the_locks_of_all_its_calls(client):
 
 def test_a_call_may_wait_for_the_lock_of_a_caller_that_has_ended(client, tmp_path):
     inner = client.function(abs).options(lock="was held")
-    follow_up = client.function(lambda: (tmp_path / str(inner(-1).result())).touch())
-    client.function(lambda: str(follow_up())).options(lock="was held")().result()
-    eventually((tmp_path / "1").exists, "the follow-up has its result")
+    follow_up = client.function(lambda: (tmp_path / "done").write_text(str(inner(-1).result())))
+    client.function(lambda: [follow_up().id]).options(lock="was held")().result()
+    eventually((tmp_path / "done").exists, "the follow-up has its result")
 
 
 def test_waiting_for_a_call_with_the_same_lock_is_an_error_at_once(client):

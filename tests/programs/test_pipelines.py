@@ -152,6 +152,30 @@ def test_a_result_can_be_read_after_close(group):
     eventually(lambda: not results_here(), "the other one is freed")
 
 
+def test_the_result_of_a_closed_client_is_an_argument_again_and_again(client, group):
+    with ray_sched.connect(group) as closed:
+        future = closed.submit(np.ones, 100_000)
+    assert [client.submit(np.sum, future).result() for _ in range(2)] == [100_000] * 2
+    assert future.result().sum() == 100_000
+    eventually(lambda: not results_here(), "it is freed")
+    assert client.submit(np.sum, future).result() == 100_000
+
+
+def test_an_open_future_from_before_a_fork_is_refused_as_an_argument(program):
+    program.write({"main.py": """
+import os, time, ray_sched
+client = ray_sched.connect()
+future = client.submit(lambda: [time.sleep(0.01) for _ in iter(lambda: os.path.exists("go"), True)])
+if not os.fork():
+    print(type(client.submit(len, future).exception()).__name__)
+else:
+    os.wait()
+    open("go", "w").close()
+    future.result()
+"""})  # fmt: skip
+    assert program.run() == "NotRunningError\n"
+
+
 @pytest.mark.parametrize(("inner", "outer"), [(False, False), (True, True), (False, True)])
 def test_a_chain_runs_after_its_program_has_ended(program, inner, outer):
     program.write({"main.py": f"""

@@ -22,7 +22,7 @@ from ray_sched.client.calls.arguments import ArgumentDependencies, Given, argume
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
-from ray_sched.errors import ExecutionError
+from ray_sched.errors import ExecutionError, NotRunningError
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.values import error_in
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -90,6 +90,9 @@ def when_done(
 ) -> None:
     """Call `send` when all futures are done. It may read their results, and raise their errors for `fail`."""
     futures = [*needs.futures.values()]
+    if any(future.number < Future.first_own and not future.done() for future in futures):
+        fail(NotRunningError(f"{what} needs a result from before a fork: only the parent process gets that"))
+        return
     unfinished = itertools.count(len(futures) - 1, -1)
 
     def go_on() -> None:

@@ -28,6 +28,7 @@ from ray_sched.client.transport.replies import response_in
 from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.runtime import nesting
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -76,13 +77,17 @@ class LargeResults:
     def add(self, id: str, answer: bytes) -> LargeResult:
         """Return what stands for a result in its future. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
-        result = self.held[id] = LargeResult(self, partial(self._read, id, ref))
+        result = self.held[id] = LargeResult(
+            self, partial(self._read, id, ref), partial(self._is_done_with, id)
+        )
         when_unused(result, partial(self.release, id))
         with self._lock:
             for ip in ref.machines:
                 if ip not in self._folders and (folder := ResultFolder.of(ip)) is not None:
                     self._folders[ip] = folder
                     at_exit(folder.close)
+                    if nesting.home is not None:  # its executor has the lock, and Ray skips `at_exit`
+                        folder.close()
             if not self._has_timer:
                 self._has_timer = True
                 self._connection.call_later(CHECK_S, self._check)
@@ -113,9 +118,7 @@ class LargeResults:
                     "the call was made before a fork: only the parent process gets its result"
                 )
             return content
-        result = self._local(ref) or self._fetched(ref) or self._located(id, ref)
-        self._is_done_with(id)
-        return result
+        return self._local(ref) or self._fetched(ref) or self._located(id, ref)
 
     def _local(self, ref: cb.BlobRef) -> Content | None:
         for folder in [*self._folders.values()]:
@@ -210,7 +213,7 @@ class LargeResults:
             self._free()
 
     def _is_done_with(self, id: str) -> None:
-        if self._unread is not None and id in self._unread:
+        if self._unread is not None and id in self._unread and os.getpid() == self._pid:
             self._unread.discard(id)
             if not self._unread:
                 self._keep_only(set())

@@ -39,6 +39,8 @@ REPEAT_S: Final = 2.0
 """Time after which an executor is told again to copy a blob to the store."""
 REFUSED_S: Final = 10.0
 """The same, after the store has refused it."""
+CLAIM_S: Final = 60.0
+"""Time that a client has to look its futures up, once a restarted Ingress has heard from it."""
 FUTURES_S: Final = 86_400.0
 """Time for which the futures of a silent client count, since its computer may sleep."""
 
@@ -324,17 +326,27 @@ class Blobs:
 class HeldFutures:
     """The calls with blobs whose futures each client has. Each call has one hold for its future.
 
-    This is not in the journal: a client that sees a restart looks these calls up again.
+    This is not in the journal: a client that sees a restart looks these calls up again. Until it has had
+    the time for that, it counts as having all its calls with blobs.
     """
 
     def __init__(self) -> None:
         self._calls: dict[str, dict[str, Call]] = {}
         self._heard_at: dict[str, float] = {}
         self._after_goodbye: set[str] = set()
+        self._unclaimed: dict[str, tuple[float, set[str]]] = {}
+        """After a restart: the calls that each client has not looked up, and until when they stay."""
+
+    def restore(self, calls: Iterable[Call], until: float, now: float) -> None:
+        for call in calls:
+            self.add(call.header.caller, call, now)
+            self._unclaimed.setdefault(call.header.caller, (until, set()))[1].add(call.id)
 
     def add(self, caller: str, call: Call, now: float) -> None:
         calls = self._calls.setdefault(caller, {})
         self._heard_at.setdefault(caller, now)
+        if caller in self._unclaimed:
+            self._unclaimed[caller][1].discard(call.id)
         if call.id not in calls:
             calls[call.id] = call
             call.holds += 1
@@ -342,6 +354,9 @@ class HeldFutures:
     def on_heard(self, caller: str, now: float) -> None:
         if caller in self._calls:
             self._heard_at[caller] = now
+        if caller in self._unclaimed:
+            until, ids = self._unclaimed[caller]
+            self._unclaimed[caller] = min(until, now + CLAIM_S), ids
 
     def release(self, release: pb.Release) -> list[Call]:
         """Return the calls that lose a hold, as the following methods do."""
@@ -353,6 +368,7 @@ class HeldFutures:
             self._forget(caller)
         elif release.all_others:
             self._after_goodbye.add(caller)
+            self._unclaimed.pop(caller, None)
         return released
 
     def depart(self, caller: str) -> list[Call]:
@@ -360,9 +376,13 @@ class HeldFutures:
 
     def expire(self, now: float) -> list[Call]:
         silent = [caller for caller, at in self._heard_at.items() if now - at >= FUTURES_S]
-        return [call for caller in silent for call in self._forget(caller)]
+        released = [call for caller in silent for call in self._forget(caller)]
+        for caller in [caller for caller, (until, _) in self._unclaimed.items() if now >= until]:
+            released += self.release(pb.Release(caller=caller, ids=sorted(self._unclaimed.pop(caller)[1])))
+        return released
 
     def _forget(self, caller: str) -> list[Call]:
         self._heard_at.pop(caller, None)
         self._after_goodbye.discard(caller)
+        self._unclaimed.pop(caller, None)
         return [*self._calls.pop(caller, {}).values()]

@@ -159,7 +159,8 @@ class Results:
 
     def restore(self, calls: list[Call], now: float) -> None:
         """Go on with the calls that an earlier process has ended."""
-        self.keep(calls, now)
+        self.keep([call for call in calls if call not in self.blobs.of], now)
+        self.futures.restore([call for call in calls if call in self.blobs.of], now + RESTORED_S, now)
         for call in calls:
             header = call.header
             if call.events[2] == STORE:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.calls.blobs import AWAY_S, BLOBS, FUTURES_S, REFUSED_S, REPEAT_S, blob_name
+from ray_sched.core.calls.blobs import AWAY_S, BLOBS, CLAIM_S, FUTURES_S, REFUSED_S, REPEAT_S, blob_name
 from ray_sched.core.calls.inputs import LOST, UNKNOWN
 from ray_sched.core.calls.results import RESTORED_S
 from ray_sched.errors import NoResourcesError
@@ -140,6 +140,18 @@ def test_after_a_restart_only_the_results_stay_that_a_client_looks_up() -> None:
     group.owner.results.expire(group.now + RESTORED_S)
     group.flush()
     assert [*group.calls] == ["a"] and group.ordered(0, "remove") == ["b"]
+
+
+def test_after_a_restart_results_are_freed_as_soon_as_their_client_could_claim_them() -> None:
+    group = Pipelines()
+    group.make("dropped after")
+    group.make("dropped before")
+    group.restart()
+    group.release("dropped after")
+    assert [*group.calls] == ["dropped before"]
+    group.owner.results.futures.on_heard(CLIENT, group.now)
+    group.owner.results.expire(group.now + CLAIM_S)
+    assert not group.calls
 
 
 # --- machines that leave ---
