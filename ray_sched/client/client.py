@@ -298,6 +298,8 @@ class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
     def _remote(self, function: Any) -> Any:
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: connect again")
+        if isinstance(function, RemoteFunction) and tracing.current() is None:
+            return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):
             return function
         return self.function(function) if isinstance(function, str) else self._latest_functions.of(function)
