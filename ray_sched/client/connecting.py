@@ -22,7 +22,7 @@ from ray_sched.runtime import nesting
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.message_types import DURABLE, OWNS_CALLS
+from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OWNS_CALLS
 from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
 
@@ -123,6 +123,7 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     )
     client.calls.shows_prints = True
     client.connect_again = partial(_connected, host, local_ip, kvs_ports, own_keys, timeout_s)
+    client.calls.has_jobs = HAS_JOBS in (group or "").split()
     client.is_durable = DURABLE in (group or "").split()
     client.has_only_ours = ONLY_OURS in (group or "").split() and not client.is_original
     client.calls.has_only_ours = client.has_only_ours

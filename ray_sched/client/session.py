@@ -318,6 +318,8 @@ class Session:
             raise BadMessageError(
                 "an original scheduler has no jobs, schedules or limits: use `ray-sched up`"
             )
+        if not self.calls.has_jobs:
+            raise BadMessageError("this group has an earlier version of ray_sched: upgrade it for jobs")
 
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""

@@ -363,7 +363,7 @@ class IngressLoop:
             is_ours = all(e.takes_runs for e in executors) if executors else bool(config.ray_address)
             is_ours &= config.standalone and config.kvs.host == "embedded"
             words = [ONLY_OURS] * is_ours + [message_types.DURABLE] * bool(config.kvs.path)
-            about = " ".join([self._versions, message_types.OWNS_CALLS, *words])
+            about = " ".join([self._versions, message_types.OWNS_CALLS, message_types.HAS_JOBS, *words])
             self.reply((socket, envelope, True), reply._replace(reason=about))
             return None
         return reply

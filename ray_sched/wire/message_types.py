@@ -30,5 +30,7 @@ ANSWERS: Final = b"ray_sched:answers"
 
 OWNS_CALLS: Final = "owns-calls"
 """Follows the versions in the reply to a connect request if the group takes these messages."""
+HAS_JOBS: Final = "jobs"
+"""Is in the same reply if the group knows delays, schedules, limits and locks. Earlier ones ignore them."""
 DURABLE: Final = "durable"
 """Is in the same reply if jobs and schedules outlive the group: `kvs.path` is set."""

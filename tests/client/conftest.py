@@ -22,6 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2, message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
+from ray_sched.wire.versions import Versions
 from tests.waiting import WAIT_S
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
@@ -223,7 +224,9 @@ def client(scheduler: FakeScheduler, kvs_server: None) -> Iterator[Client]:
 def ingress(scheduler: FakeScheduler, kvs_server: None) -> Iterator[FakeIngress]:
     """A scheduler like ours, which gives reasons for refusals, with its client."""
     scheduler.answers[ports.CONNECT] = lambda parts: (
-        [KVS_IP.encode(), message_types.OWNS_CALLS.encode()] if parts[-1] == WANTS_REASON else None
+        [KVS_IP.encode(), f"{Versions.here()} {message_types.OWNS_CALLS} {message_types.HAS_JOBS}".encode()]
+        if parts[-1] == WANTS_REASON
+        else None
     )
     client = connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
     with closing(FakeIngress(scheduler, client)) as ingress, closing(client):

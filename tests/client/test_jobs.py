@@ -137,6 +137,13 @@ def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail
         client.jobs(since=datetime(2030, 1, 1))
 
 
+def test_an_earlier_group_gets_no_delay_that_it_would_ignore(ingress: FakeIngress, mail: Any) -> None:
+    ingress.client.calls.has_jobs = False
+    for refused in (mail.options(delay_s=1), mail.options(lock="a"), mail.enqueue, ingress.client.jobs):
+        with pytest.raises(BadMessageError, match="upgrade"):
+            refused()
+
+
 def test_an_original_scheduler_refuses_jobs_in_words(client: Client) -> None:
     remote: Any = RemoteFunction(client, "mail")
     calls = [remote.options(delay_s=1), remote.options(limit="a"), remote.options(lock="a")]

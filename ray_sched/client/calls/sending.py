@@ -78,6 +78,8 @@ class Calls:
         self.has_only_ours = False
         """As `Session.has_only_ours`."""
         self._is_near = self.large_values.in_files
+        self.has_jobs = not is_original
+        """False for groups that would ignore delays, schedules, limits and locks."""
         self.needs = JobNeeds(connection)
         self.renewals, self.batches = self._open.renewals, self._open.batches
         self._for_futures = connection.host, self._receive_until, self._cancel, self._is_running
@@ -160,7 +162,7 @@ class Calls:
             call.options, call.context = options, context
         if not self._has_called:
             self._on_first_call()
-        if options.detached:
+        if options.detached and self.has_jobs:
             self.needs.send(self.program_of_jobs(), name)
         self._open.send_many(calls)
         return futures
@@ -229,8 +231,11 @@ class Calls:
         return Future(what, id, key or (id if self._is_original else None), *self._for_futures)
 
     def _header(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
-        if self._is_original and options is not DEFAULTS:
-            _check_for_original(name, options)
+        if not self.has_jobs and options is not DEFAULTS:
+            if self._is_original:
+                _check_for_original(name, options)
+            elif options.is_delayed or options.limit is not None or options.lock is not None:
+                raise BadMessageError(f"{title(name)!r}: upgrade the group for delay_s, at, limit and lock")
         prints = (logging.root.level or 1) if self.shows_prints else 0
         sender = (
             self._caller,
@@ -320,7 +325,7 @@ class Calls:
             given = given.SerializeToString()
             call.future.argument_bytes = len(given) + call.dependencies.size
         call.arguments = given
-        if call.options.detached and not self._is_original:
+        if call.options.detached and self.has_jobs:
             self.needs.send(call.future.id[:ID_LENGTH], header_of(call.header).name)
         self._open.send(call)
 
