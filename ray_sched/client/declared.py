@@ -29,7 +29,7 @@ from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, connect, reconnect
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
-from ray_sched.client.options import DEFAULTS, Changes, Options
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, open_sessions
 from ray_sched.client.uploads.function_maker import (
@@ -327,6 +327,7 @@ class _Declaration:
             if isinstance(self.function, Served):
                 self.function.__wrapped__.__qualname__ = f"{self.decorated.__qualname__}.function.__wrapped__"
         _write(client, name, own)
+        client.kvs.put_bytes(OF_FUNCTIONS + name, self.options.message().SerializeToString())
         try:
             client.function(self.function, **self.settings)
         except BaseException:

@@ -9,6 +9,10 @@ from typing import Any, Final, TypedDict
 
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.codec import parse
+
+OF_FUNCTIONS: Final = "ray_sched/options/"
+"""With a name: the key of the `CallOptions` that `@ray_sched.function` has given that function."""
 
 MAX_DELAY_S: Final = 1e9
 _LAST_S: Final = datetime(9999, 1, 1, tzinfo=timezone.utc).timestamp()
@@ -108,6 +112,22 @@ class Options:
                 raise TypeError(f"there is no option {name!r}: use {', '.join(_ALLOWED)}")
         start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
         return replace(self, **{**start, **changes})  # type: ignore[arg-type]
+
+    @classmethod
+    def of_function(cls, stored: bytes) -> Options:
+        """Return what HTTP calls take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
+        message = parse(pb.CallOptions, stored)
+        names = (name.partition(":") for name in message.retry_on if name != "none")
+        # Only their names are sent, and their modules must not be imported here.
+        errors = tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
+        return cls(
+            retries=message.retries,
+            retry_on=errors if message.retry_on else (Exception,),
+            time_limit_s=message.time_limit_ms / 1000 or None,
+            priority=message.priority,
+            limit=message.limit or None,
+            lock=message.lock or None,
+        )
 
     def message(self) -> pb.CallOptions:
         errors = [f"{error.__module__}:{error.__qualname__}" for error in self.retry_on] or ["none"]

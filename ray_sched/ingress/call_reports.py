@@ -29,7 +29,7 @@ from ray_sched.core.calls.call import (
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.rules import Limit, describe
+from ray_sched.core.placement.rules import NamedLimit, describe
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -119,7 +119,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
     }
 
 
-def _limit(limit: Limit, now: float) -> dict[str, Any]:
+def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:
     return {
         "name": limit.name,
         **limit.settings._asdict(),

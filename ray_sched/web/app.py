@@ -8,6 +8,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -35,6 +36,7 @@ from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
 
 _STATIC: Final = Path(__file__).parent / "static"
@@ -133,7 +135,9 @@ class _Pages:
         return await self._call(request, dag_call(request.path_params["name"], await self._body(request)))
 
     async def _call(self, request: Request, call: Call) -> Response:
-        (waits, timeout_s), options = _waiting(request), _options(request)
+        waits, timeout_s = _waiting(request)
+        is_function = isinstance(call, cb.FunctionCall) and len(call.name) <= MAX_KEY
+        options = _options(request, await self._calls.options_of(call.name) if is_function else DEFAULTS)
         headers = request.scope[HEADERS]
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
@@ -348,18 +352,18 @@ def _waiting(request: Request) -> tuple[bool, float | None]:
     return waits == "true", None if timeout_s is None else _number(timeout_s, "timeout_s", 0.001, 1e6)
 
 
-def _options(request: Request) -> Options:
-    """Return the options of the call. Raises ProblemError."""
+def _options(request: Request, declared: Options) -> Options:
+    """Return the options of the call: the function's, and those in the request. Raises ProblemError."""
     key = request.scope[HEADERS].get("idempotency-key")
     if key is None and not request.scope["query_string"]:
-        return DEFAULTS
+        return declared
     if key is not None:
         key = key[1:-1] if len(key) > 1 and key[0] == key[-1] == '"' else key
         if not 0 < len(key) <= MAX_KEY:
             raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
     query = request.query_params
     given = {name: _option(query[name], name, each) for name, each in CALL_OPTIONS.items() if name in query}
-    return Options(key=key, **given) if given or key else DEFAULTS
+    return replace(declared, key=key, **given) if given or key else declared
 
 
 def _option(text: str, name: str, schema: Mapping[str, Any]) -> Any:

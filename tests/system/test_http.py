@@ -155,6 +155,25 @@ def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client
     eventually(lambda: http.get(job).json().get("result") == 2)
 
 
+def test_a_call_has_the_options_of_its_decorator(http: httpx.Client, client: Client, tmp_path: Path) -> None:
+    def fail(path: str) -> None:
+        with open(path, "a") as file:
+            file.write(".")
+        raise KeyError
+
+    for number, (options, query, runs) in enumerate(
+        [
+            ({"retries": 2}, "", 3),
+            ({"retries": 2}, "?retries=0", 1),
+            ({"retries": 2, "retry_on": OSError}, "", 1),
+        ]
+    ):
+        declared = ray_sched.function(fail, name="declared", **options)
+        assert client.submit(declared, "/dev/null").exception()
+        assert http.post(f"/functions/declared{query}", json=[f"{tmp_path}/{number}"]).status_code == 500
+        assert (tmp_path / str(number)).read_text() == "." * runs
+
+
 def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     path = f"/calls/{http.post('/functions/wait?wait=false', json=[60]).json()['id']}"
     eventually(lambda: http.get(f"/api{path}").json()["arguments"], "an executor has read its arguments")

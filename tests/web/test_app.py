@@ -9,7 +9,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse
 
-from ray_sched.client.options import Options
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, QueueFullError
 from ray_sched.ingress.call_reports import CallReport
@@ -28,6 +28,9 @@ class Calls:
     """Answers each call with its message."""
 
     kvs: Any = None
+
+    async def options_of(self, function: str) -> Options:
+        return DEFAULTS
 
     async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Options) -> Any:
         if call.name == "refused":

@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 import pytest
 from starlette.responses import Response
 
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.config import PAGE_PORT, Config
 from ray_sched.errors import PortTakenError
 from ray_sched.web import server
@@ -35,6 +36,9 @@ class Calls:
 
     def __init__(self) -> None:
         self.made: list[bytes] = []
+
+    async def options_of(self, function: str) -> Options:
+        return DEFAULTS
 
     async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Any) -> Response:
         self.made.append(b",".join(value.body for value in call.arguments.values))

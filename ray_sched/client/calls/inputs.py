@@ -22,6 +22,7 @@ from ray_sched.client.calls.arguments import ArgumentDependencies, Given, argume
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
+from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.errors import ExecutionError, NotRunningError
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.values import error_in
@@ -53,7 +54,9 @@ def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: obje
 def only_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
     """Let a call wait here, and get the values, unless its open and large inputs are jobs."""
     for name, future in needs.futures.items():
-        is_job = isinstance(future, JobFuture) or ((call := sent.get(name)) and call.options.detached)
+        call = sent.get(name)
+        is_found_job = call and not call.header and program_of(name).endswith(DETACHED)  # by `Client.future`
+        is_job = isinstance(future, JobFuture) or is_found_job or (call and call.options.detached)
         if not is_job and future.at_hand is None:
             needs.must_wait, needs.refusals = True, 2
 

@@ -234,10 +234,14 @@ class Attempts:
         return verdict is True
 
     def _deepen(self, call: Call, depth: int, now: float) -> None:
+        deeper = header_of(call.header.raw + pb.CallHeader(depth=depth).SerializeToString())
+        self._rewrite(call, deeper, call.arguments, now)
+
+    def _rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
+        """Give an open call a header that may belong in another queue."""
         is_queued = call.queue is not None
         self.dispatcher.waiting.remove(call, for_good=True)
-        deeper = header_of(call.header.raw + pb.CallHeader(depth=depth).SerializeToString())
-        self.table.rewrite(call, deeper, call.arguments, now)
+        self.table.rewrite(call, header, arguments, now)
         if is_queued:
             self._place([call], now)
 

@@ -111,7 +111,7 @@ class CallOwner(Attempts):
                 for each in self.submit(header, [id], [one], now)
             ]
         try:
-            if not ids or (header.key and self._join(header, ids[0], now)):
+            if not ids or (header.key and self._join(header, ids[0], arguments[0], now)):
                 return []
         except RaySchedError as error:
             return [(ids[0], error)]
@@ -203,14 +203,28 @@ class CallOwner(Attempts):
             rules.waiting
         ), queued.bytes + inputs.bytes + rules.bytes
 
-    def _join(self, header: Header, id: str, now: float) -> bool:
+    def _join(self, header: Header, id: str, arguments: bytes, now: float) -> bool:
         """Return whether another call has the key. Its result is that of this call, too."""
         holder = self.results.keys.holder(header)
         if holder is None or header.fields.repetition > holder.header.fields.repetition:
             return False
+        if header.is_job and not holder.header.is_job and not holder.is_over:
+            self._make_job(holder, header, arguments, now)
         if header.reply_to:
             self.results.watch(holder, (header.caller, header.reply_to), id, now)
         return True
+
+    def _make_job(self, call: Call, job: Header, arguments: bytes, now: float) -> None:
+        """A job has the key of an open call, which has to last as long as the job would. If the call's
+        arguments are in files of its program, it gets the job's, which are equal."""
+        fields = pb.CallHeader.FromString(call.header.raw)
+        fields.options.detached = True
+        if fields.has_files:
+            fields.name, fields.function = job.name, job.fields.function
+            fields.has_files, fields.has_replaced_files, fields.origin = False, True, ""
+        else:
+            arguments = call.arguments
+        self._rewrite(call, header_of(fields.SerializeToString()), arguments, now)
 
     def _fitting(self, header: Header, arguments: list[bytes], now: float, is_held: bool = False) -> int:
         """Return for how many new calls the queue has room. Nested calls always fit: they block an

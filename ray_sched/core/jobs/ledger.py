@@ -74,6 +74,8 @@ class Ledger:
         """The calls whose rows are open. Each has a hold for that."""
         self._new: set[Call] = set()
         """Those among them that have no row yet. Theirs is written in its turn, whatever their state."""
+        self._only_keys: set[Call] = set()
+        """Those among them that are no jobs."""
         self._inputs = KeptInputs(owner, self.use)
         self._dirty: dict[Call, None] = {}
         self._writing: dict[Call, Row] = {}
@@ -134,6 +136,10 @@ class Ledger:
         if call not in self._held:
             self._new.add(call)
             self._hold(call)
+        if call.header.is_job and call in self._only_keys:  # a job has joined it
+            self._only_keys.remove(call)
+            self.changes.removed.add(call.id)
+            self._new.add(call)
         if call.inputs:
             self._inputs.update(call, now)
         if call.state == DONE and call.events[2] != STORE:
@@ -246,6 +252,8 @@ class Ledger:
     def _hold(self, call: Call) -> None:
         if call not in self._held:
             self._held.add(call)
+            if not call.header.is_job:
+                self._only_keys.add(call)
             call.holds += 1
 
     def _drop(self, call: Call, now: float) -> None:
@@ -254,6 +262,7 @@ class Ledger:
         self.unstored.pop(call, None)
         self.unconfirmed.discard(call)
         self._new.discard(call)
+        self._only_keys.discard(call)
         self._far.discard(call)
         self._loaded.discard(call)
         self._inputs.forget(call)

@@ -48,7 +48,7 @@ class Start(NamedTuple):
     at: float
 
 
-class Limit:
+class NamedLimit:
     def __init__(self, name: str, settings: LimitSettings) -> None:
         self.name = name
         self.settings = settings
@@ -103,7 +103,7 @@ class Rules:
     """`deepen` gives a QUEUED or HELD call a greater depth."""
 
     def __init__(self, table: CallTable, deepen: Callable[[Call, int, float], None]) -> None:
-        self.limits: dict[str, Limit] = {}
+        self.limits: dict[str, NamedLimit] = {}
         self.locks: dict[str, Lock] = {}
         self.waiting: dict[Call, int] = {}
         """The calls that are held here, each with the size of its arguments."""
@@ -113,8 +113,8 @@ class Rules:
         self._table = table
         self._deepen = deepen
         self._due_locks: dict[str, None] = {}
-        self._due_limits: dict[Limit, None] = {}
-        self._timers: list[tuple[float, int, Limit]] = []
+        self._due_limits: dict[NamedLimit, None] = {}
+        self._timers: list[tuple[float, int, NamedLimit]] = []
         self._serials = itertools.count()
         self._lingering = Counter[Call]()
         table.on_ruled = self._on_changed
@@ -138,11 +138,11 @@ class Rules:
             raise BadMessageError(f"{MAX_LIMITS} limits exist: use fewer names")
 
     def set_limit(self, name: str, settings: LimitSettings) -> None:
-        limit = self.limits.setdefault(name, Limit(name, settings))
+        limit = self.limits.setdefault(name, NamedLimit(name, settings))
         limit.settings = settings
         self._due_limits[limit] = None
 
-    def limit_named(self, name: str) -> Limit:
+    def limit_named(self, name: str) -> NamedLimit:
         """Raises NoSuchLimitError."""
         if (limit := self.limits.get(name)) is None:
             names = ", ".join(map(repr, heapq.nsmallest(MAX_NAMES_SHOWN, self.limits))) or "none"
@@ -160,7 +160,7 @@ class Rules:
             self._count(limit, call, call.failures, now)
             self._due_limits[limit] = None
 
-    def _count(self, limit: Limit, call: Call, failures: int, now: float) -> None:
+    def _count(self, limit: NamedLimit, call: Call, failures: int, now: float) -> None:
         if limit.settings.rate:
             limit.starts.append(now)
             self.new_starts.append(Start(limit.name, f"{call.id}/{failures}", now))
@@ -262,7 +262,7 @@ class Rules:
             self._queue_for_limit(call, now)
         return None
 
-    def _fill(self, limit: Limit, now: float) -> Iterator[Call]:
+    def _fill(self, limit: NamedLimit, now: float) -> Iterator[Call]:
         while (call := limit.first()) is not None and limit.room(now) > 0:
             limit.round = max(limit.round, limit.order[0][2])
             del limit.waiting[call]
@@ -383,7 +383,7 @@ class Rules:
         return f"the limit {limit.name!r}: {describe(limit, now)}; {len(limit.waiting)} calls wait for it"
 
 
-def describe(limit: Limit, now: float) -> str:
+def describe(limit: NamedLimit, now: float) -> str:
     limit.room(now)
     concurrency, rate, window_s = limit.settings
     parts = [f"{len(limit.holders)} of {concurrency} at once"] * bool(concurrency)

@@ -459,3 +459,17 @@ def test_without_a_path_jobs_end_with_the_group(stopped: Head) -> None:
     assert "was stopped before" in error_of(head.answers["a"]) and "did not start" in error_of(
         head.answers["b"]
     )
+
+
+@pytest.mark.parametrize("has_files", [False, True])
+def test_a_plain_call_becomes_a_job_when_a_job_has_its_key(head, has_files):
+    head.submit("first", retries=1)
+    head.submit("plain", key="k", detached=False, has_files=has_files)
+    assert head.submit("job", key="k") == "plain"
+    assert (
+        head.states()["plain"] == ("waiting", 0) and head.handler.jobs.status(head.now)["waiting_jobs"] == 1
+    )
+    head.down_and_up()
+    head.later(1)
+    assert sorted(head.finish_all()) == ["first", "plain"]
+    assert [given(run) for run in head.runs if run.id == "plain"] == [["job" if has_files else "plain"]]
