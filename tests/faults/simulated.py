@@ -2,7 +2,7 @@
 
 A seed chooses a small group, calls with any options, and faults. When the faults are over, all calls have to
 end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
-have calls with inputs, and large results.
+have calls with inputs, and large results; three in eight have limits and locks.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -10,6 +10,7 @@ have calls with inputs, and large results.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import sys
 import time
@@ -31,6 +32,7 @@ from ray_sched.ingress import earlier_files, handler
 from ray_sched.wire import calls_pb2 as pb
 from tests.faults.simulated_executors import Executor, OriginalExecutor
 from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_limits import Limits
 from tests.faults.simulated_pipelines import LATE_CALL_S, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
 from tests.faults.simulated_world import DAGS, Work, World, require
@@ -69,6 +71,7 @@ class Simulation:
         self.original_program = OriginalProgram(world)
         self.pipelines = Pipelines(world, self.executors, self.programs) if has_pipelines else None
         self._last_planned = world.now + FAULTY_S
+        world.limits = Limits(world) if seed % 8 in (1, 5, 6) else None
         self._kill_at = kill_at
 
     def run(self) -> None:
@@ -98,6 +101,8 @@ class Simulation:
                 self.pipelines.read_all()
                 self._settle()
                 self.pipelines.check_freed()
+            if world.limits:
+                world.limits.check_free()
             self._check_store()
             self._check_leaks()
 
@@ -167,6 +172,9 @@ class Simulation:
             key=token if sometimes(0.2) else None,
             detached=sometimes(0.2),
         )
+        if self.world.limits and not (is_original or continuation):
+            delay_s = 0.5 if not self.pipelines and sometimes(0.2) else None
+            options = dataclasses.replace(options, delay_s=delay_s, **self.world.limits.options())
         is_plain = not (options.key or options.detached)
         result_key = f"result of {token}" if not options.key and rng.random() < 0.2 else ""
         is_stream = name == "f" and is_plain and not result_key and sometimes(0.3)

@@ -26,6 +26,8 @@ from tests.faults.simulated_world import PINNED, Process, Work, World, require, 
 
 PERIOD_S: Final = 1.0
 """Of statuses, and of the checks for cancelled and late runs."""
+ENDING_S: Final = 0.05
+"""A function that is stopped runs on for this time."""
 ITEMS: Final = 3
 CRASHED: Final = "crash"
 DIED: Final = pb.Outcome(
@@ -43,6 +45,8 @@ ERRORS: Final = {
 
 class _AnyExecutor(Process):
     origin = ""
+    begun: RunRequest | None = None
+    """The run whose function is running."""
 
     def __init__(self, world: World, number: int) -> None:
         """Executors with the same `number` share a machine."""
@@ -54,7 +58,7 @@ class _AnyExecutor(Process):
 
     def start(self) -> None:
         super().start()
-        self.running = None
+        self.running = self.begun = None
         self.queue = ExecutorQueue(
             max_functions=0, batch_size=1, schedule_timeout_s=60, trigger_timeout_s=60, depart_timeout_s=1,
             limit=1000,
@@ -100,6 +104,7 @@ class Executor(_AnyExecutor):
         super().start()
         world, has_file = self.world, bool(self._file)
         self.pid += 1
+        self._is_ending = False
         self.origin, self.is_departing, self._keeping = f"{self.address}/{self.pid}", False, 0
         self._process = world.rng.getrandbits(64) if has_file else 0
         self._load = ExecutorLoad()
@@ -161,7 +166,7 @@ class Executor(_AnyExecutor):
         world, (ip, tid) = self.world, self.address
         status = internal.ThreadStatus(
             ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
-            origin=self.origin, is_departing=self.is_departing, **of_blobs,
+            origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending, **of_blobs,
         )  # fmt: skip
         self._load.fill(status, lambda: self.queue.queued + bool(self.running), world.now)
         for _, of_session in self.outcomes.take(world.now):
@@ -191,7 +196,7 @@ class Executor(_AnyExecutor):
         self._status(kept=[self.machine.keep(name)])
 
     def _tick(self) -> None:
-        if self.world.now < self.frozen_until:
+        if self.world.now < self.frozen_until or self._is_ending:
             return
         if self.running is not None and self.running.is_cancelled:
             self._stop(self.running, CANCELLED)
@@ -209,9 +214,9 @@ class Executor(_AnyExecutor):
         """End the process to stop a function."""
         self.outcomes.end(request, outcome)
         self._return_calls()
-        self._load.is_late = True
+        self._load.is_late = self._is_ending = True
         self._status()
-        self.die()
+        self.after(ENDING_S, self.die) if self.world.limits else self.die()
 
     def _work(self) -> None:
         while self.running is None and isinstance(run := self.queue.next_work(), Run):
@@ -250,11 +255,17 @@ class Executor(_AnyExecutor):
         return None
 
     def _end_and_work(self, request: RunRequest, outcome: pb.Outcome) -> None:
-        self._end(request, outcome)
-        self._work()
+        if not self._is_ending:
+            self._end(request, outcome)
+            self._work()
 
     def _begin(self, request: RunRequest, work: Work) -> None:
         fails, run_s = work.start(request.function), work.run_s * (0.5 + self.world.rng.random())
+        self.begun = request
+        if self.world.limits:
+            self.world.limits.on_begun(request)
+        if request.header.has_limit and not request.position:
+            self._yield(request, cb.Progress(is_start=True))
         for number in range(ITEMS if request.header.fields.stream else 0):
             item = cb.Progress(number=number, item=b"%d" % work.starts[request.function])
             self.after(run_s * number / ITEMS, self._yield, request, item)
@@ -267,6 +278,8 @@ class Executor(_AnyExecutor):
         self._status()
 
     def _finish(self, request: RunRequest, work: Work, fails: str) -> None:
+        if self._is_ending:
+            return
         header = request.header
         arguments = [*request.arguments().values, *request.given]
         result = result_of(request.function, arguments)
@@ -303,7 +316,7 @@ class Executor(_AnyExecutor):
             self.outcomes.succeed(request, outcome)
         else:
             self.outcomes.end(request, outcome)
-        self.running = None
+        self.running = self.begun = None
         if not self.queue.queued or self._load.due_at is not None:
             self._status()
 

@@ -33,6 +33,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
 from tests.faults.simulated_executors import CRASHED, Executor
+from tests.faults.simulated_limits import LIMITS
 from tests.faults.simulated_machines import check_loss
 from tests.faults.simulated_world import DAGS, DELAY_S, LATE_S, Act, Process, Work, World, require
 
@@ -112,6 +113,8 @@ class Rules:
         """By the ids of the accepted calls."""
         self.ended: set[str] = set()
         self.sent_at: dict[str, float] = {}
+        self.given_up: set[tuple[int, int]] = set()
+        """The sessions and numbers of the runs whose executors have counted as gone."""
         self._world = world
 
     def check(self, record: Record, table: CallTable) -> None:
@@ -122,6 +125,8 @@ class Rules:
             if event == events.ADD and values[position]:  # steps have no arguments
                 require(id not in self.works, "a call is accepted once", id)
                 self.works[id] = self._world.work_in(values[position])
+                if self._world.limits:
+                    self._world.limits.on_accepted(id, now)
             elif event == events.SEND:
                 self.sent_at[id] = now
             elif event == events.HAND_OVER:
@@ -145,6 +150,7 @@ class Rules:
     def _check_loss(self, call: Call, error: str) -> None:
         if call.state == SENT and error in (ENDED, SILENT):
             self._world.seen["an executor is silent" if error == SILENT else "an executor is gone"] += 1
+            self.given_up.add((call.detail[1], call.value))
             executor = self._world.executors[call.detail[0][0]]
             is_well = executor.is_up and executor.session == call.detail[1]
             was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[call.id]
@@ -287,6 +293,8 @@ class Ingress(Process):
 
     def _learn(self) -> None:
         self._restored_at = now = self.world.now
+        for name in LIMITS if self.world.limits else ():
+            self.handler.jobs.ledger.set_limit(name, LIMITS[name])
         self.handler.learn(_DAGS, now)
         self.handler.learn_executors((self._known, {}), now)
 

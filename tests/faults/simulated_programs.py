@@ -112,6 +112,8 @@ class Future:
         elif isinstance(error, TimedOutError):  # the call or its arguments were not accepted in time
             self.work.may_be_cancelled |= self.work.has_files
             has_cause = not self.call.is_accepted or self.work.has_files
+        elif "original executors do not report" in str(error):  # only they have reported since a start
+            has_cause = bool(self.work.options.limit or self.work.options.lock)
         elif isinstance(error, KeyMissingError):
             has_cause = not self._is_own and (self.work.was_handed_over or self.work.keys_freed > 0)
         else:

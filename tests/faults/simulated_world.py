@@ -292,6 +292,7 @@ class World(Clock):
         self.seen: Counter[str] = Counter()
         """What has happened, and how often."""
         self.ingress: Any = None
+        self.limits: Any = None
         self.executors: dict[tuple[str, int], Any] = {}
         self.callers: dict[str, Any] = {}
         """By the address at which they take answers."""

@@ -15,17 +15,19 @@ import pytest
 
 from ray_sched.core.calls import table
 from ray_sched.core.calls.attempts import Attempts
+from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.executing.outcomes import Outcomes
+from ray_sched.core.placement.rules import Limit
 from tests.faults.simulated import simulate
 
 USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
 RARE = (
-    *sorted(table.TRANSITIONS.keys() - {table.REMAKE, table.SHELVE}),  # it has no large results or delays
+    *sorted(table.TRANSITIONS.keys() - {table.SHELVE}),  # no job is due that late
     table.REWRITE,
     "a message is lost",
     "a message is repeated",
@@ -52,6 +54,9 @@ RARE = (
     "the store refuses a large result",
     "a program reads a large result",
     "an idle executor leaves",
+    "a limit is full",
+    "a rate is used up",
+    "a call waits for a lock",
 )
 """The usual number of seeds has to reach all of these."""
 
@@ -90,6 +95,9 @@ def test_a_seed_always_gives_the_same_run() -> None:
         (Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"),
         (table, "_fields_of", "c.failures", "0", "a restored table equals"),
         (Callers, "_close", "self._let_go(", "(", "nothing leaks"),
+        (Blobs, "flush", "remove=names", "", "nobody needs is removed"),
+        (Limit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"),
+        (Limit, "room", " - len(self.unstarted)", "", "a rate holds"),
     ],
     ids=[
         "one retry too many",
@@ -99,6 +107,9 @@ def test_a_seed_always_gives_the_same_run() -> None:
         "Ray's verdict is ignored",
         "a snapshot lacks the attempts",
         "an ended program holds its results",
+        "large results are not removed",
+        "a limit admits all calls",
+        "a rate ignores calls that are on their way",
     ],
 )
 def test_the_simulation_finds_a_bug(
