@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import pickle
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from ray_sched.client.functions import plain
+from ray_sched.client.uploads.registration import Registration
 from ray_sched.code import served
 from ray_sched.code.served import results_of_batch, with_settings
 from ray_sched.code.signatures import signature_of
@@ -46,6 +48,12 @@ def items(texts: list[str]) -> Any:
 def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], text: str) -> None:
     with pytest.raises(BadMessageError, match=text):
         with_settings(function, **settings)
+
+
+def test_an_original_scheduler_is_refused() -> None:
+    session: Any = SimpleNamespace(is_original=True)
+    with pytest.raises(BadMessageError, match="an original scheduler knows neither batch_size nor setup"):
+        Registration(session, with_settings(lengths, batch_size=2), None, plain)
 
 
 def test_a_batch_function_looks_like_one_for_a_single_item() -> None:

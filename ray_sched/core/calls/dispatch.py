@@ -97,7 +97,7 @@ class Dispatcher:
         self._rng = rng
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
-            config, self.waiting, executors, self._choice, self._bytes_of, self._is_short
+            config, self.waiting, executors, self._choice, self._bytes_of, self._is_short, owner.preferred
         )
         self._known_kinds = tuple(config.kinds)
         self._reserves = {kind: Reserve(executors, kind) for kind in self._known_kinds}

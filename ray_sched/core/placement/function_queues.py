@@ -20,7 +20,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
 from ray_sched.core.placement.choice import Choice
-from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import MAX_DEATHS, Replicas, ReplicasWanted
 from ray_sched.errors import NoResourcesError
@@ -40,7 +40,7 @@ class Taken(NamedTuple):
 
 class FunctionQueues:
     """`bytes_of` returns the size of a call's arguments. `is_short` says whether the executor that is
-    reserved for short calls may run one."""
+    reserved for short calls may run one. `preferred` returns the executor of a call's lock."""
 
     def __init__(
         self,
@@ -50,6 +50,7 @@ class FunctionQueues:
         choice: Choice,
         bytes_of: Callable[[Call], int],
         is_short: Callable[[Call, str], bool],
+        preferred: Callable[[Call], Address | None],
     ) -> None:
         self.replicas = Replicas(executors)
         self.due_at = math.inf
@@ -59,6 +60,7 @@ class FunctionQueues:
         self._choice = choice
         self._bytes_of = bytes_of
         self._is_short = is_short
+        self._preferred = preferred
         self._size_in_dags = config.executor.batch_size
         self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
         self._passed = 0
@@ -137,6 +139,8 @@ class FunctionQueues:
             if (each.has_room or (each in table.deep_room and queue.deepest >= each.least_depth))
             and not (is_small and each.batch_runs)
         ]
+        if queue.first().header.lock and (address := self._preferred(queue.first())) is not None:
+            able = [each for each in able if each.address == address and not each.runs] or able
         if (executor := self._choice.least_busy(name, able)) is None:
             return None
         if pin and all(each is executor or each.runs for each in candidates):

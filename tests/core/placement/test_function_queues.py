@@ -132,6 +132,15 @@ def test_a_chain_with_a_batch_function_runs_in_steps() -> None:
     assert batches(group.finish(first)) == [["call"]]
 
 
+def test_calls_of_one_lock_are_never_in_one_batch_and_stay_on_their_executor() -> None:
+    group = group_with(2)
+    [first] = group.submit(header(lock="customer"), "a", "b")
+    assert group.tids(group.call(id="other")) == [1 - group.tid(first)]
+    finish_all(group, 1 - group.tid(first))
+    runs = group.finish(first)
+    assert (batches(runs), group.tids(runs)) == ([["b"]], [group.tid(first)])
+
+
 def test_original_executors_get_no_call_of_a_batch_function() -> None:
     group = group_with(0, b=FunctionSettings(4))
     group.original(0, "a", "b", "c")
