@@ -13,6 +13,7 @@ from ray_sched.errors import (
     FunctionNotFoundError,
     NoResourcesError,
     NoSuchDagError,
+    NoSuchLimitError,
     RaySchedError,
     RefusedError,
     TimedOutError,
@@ -58,7 +59,7 @@ class ProblemError(Exception):
 
 def problem_of(error: RaySchedError) -> ProblemError:
     """Return the answer for a request that the group did not carry out."""
-    if isinstance(error, (FunctionNotFoundError, NoSuchDagError)):
+    if isinstance(error, (FunctionNotFoundError, NoSuchDagError, NoSuchLimitError)):
         status = 404
     elif isinstance(error, TimedOutError):
         status = 504

@@ -113,9 +113,9 @@ class Prints:
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""
         function = nesting.current()
-        if function is None or function.request is None or os.getpid() != self._pid:
+        if function is None or not function.requests or os.getpid() != self._pid:
             return
-        request = function.request
+        request = function.requests[0]
         with self._lock:
             if request not in self.open:
                 if len(self.open) >= MAX_OPEN:
