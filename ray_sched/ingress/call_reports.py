@@ -144,8 +144,11 @@ def recent_calls(owner: CallOwner, most: int, now: float) -> list[CallReport]:
     steps = defaultdict[str, list[Call]](list)
     for step in (call for call in found if call.header.is_step):
         steps[_whole_id(step)].append(step)
-    whole = dict.fromkeys([*found, *filter(None, map(table.calls.get, steps))])
-    return [_report(owner, call, steps.get(call.id, []), now) for call in whole if not call.header.is_step]
+    whole: dict[str, Call] = {}
+    for call in (*found, *filter(None, map(table.calls.get, steps))):
+        if not call.header.is_step:  # a job may have left the table and come back: the latest counts
+            whole.setdefault(call.id, table.calls.get(call.id, call))
+    return [_report(owner, call, steps.get(call.id, []), now) for call in whole.values()]
 
 
 def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[CallReport]]:

@@ -131,7 +131,7 @@ def test_errors_are_problem_details(
 
 
 def test_a_call_is_followed_until_its_result(http: httpx.Client) -> None:
-    started = http.post("/functions/wait?wait=false", json=[1.0])
+    started = http.post("/functions/wait?wait=false", json=[3.0])
     assert started.status_code == 202
     path = f"/calls/{started.json()['id']}"
     states = list(events(http, f"{path}/events"))
@@ -153,6 +153,9 @@ def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client
     assert http.post(f"{job}/retry").status_code == 202
     assert http.get(job).json()["state"] != "failed"
     eventually(lambda: http.get(job).json().get("result") == 2)
+    id = job.rpartition("/")[2]
+    listed = http.get("/api/calls", params={"search": id}).json()["calls"]
+    assert [call["state"] for call in listed if call["id"] == id] == ["done"]
 
 
 def test_a_call_has_the_options_of_its_decorator(http: httpx.Client, client: Client, tmp_path: Path) -> None:
