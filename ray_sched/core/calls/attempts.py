@@ -48,6 +48,7 @@ from ray_sched.core.calls.table import (
     END,
     EXPAND,
     FORGET,
+    FORGOTTEN,
     HOLD,
     RELEASE,
     RETRY,
@@ -223,7 +224,7 @@ class Attempts:
     def _has_inputs(self, call: Call, now: float) -> bool:
         """If not, the call is HELD or has ended. Raises BadMessageError."""
         whole = self.whole(call)
-        if not whole.inputs or whole.state == DONE:
+        if not whole.inputs or whole.state in (DONE, FORGOTTEN):
             return True
         verdict = self.inputs.check(call, whole, now)
         if isinstance(verdict, InputError):

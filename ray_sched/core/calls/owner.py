@@ -381,7 +381,9 @@ class CallOwner(Attempts):
         kind, value = outcome.kind, outcome.value
         if kind == pb.Outcome.NOT_SHARED and CANCEL not in call.marks:
             self._ask_for_arguments(call, now)
-        elif kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT) and CANCEL in call.marks:
+        elif kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT) and (
+            CANCEL in call.marks or (call.header.is_step and self.dag_run_of(call).has_failed)
+        ):
             self._return(call, now)
         elif kind == pb.Outcome.NO_INPUT:
             if (error := self.inputs.on_missed(call, outcome.error, value, now)) is not None:
