@@ -20,7 +20,7 @@ from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.executing.outcomes import Outcomes
-from ray_sched.core.placement.rules import Limit
+from ray_sched.core.placement.rules import NamedLimit
 from tests.faults.simulated import simulate
 
 USUAL_SEEDS = 200
@@ -96,8 +96,8 @@ def test_a_seed_always_gives_the_same_run() -> None:
         (table, "_fields_of", "c.failures", "0", "a restored table equals"),
         (Callers, "_close", "self._let_go(", "(", "nothing leaks"),
         (Blobs, "flush", "remove=names", "", "nobody needs is removed"),
-        (Limit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"),
-        (Limit, "room", " - len(self.unstarted)", "", "a rate holds"),
+        (NamedLimit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"),
+        (NamedLimit, "room", " - len(self.unstarted)", "", "a rate holds"),
     ],
     ids=[
         "one retry too many",
