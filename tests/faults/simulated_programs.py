@@ -4,6 +4,7 @@ answers and its look-ups; this file takes the place of their connection."""
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
@@ -60,6 +61,7 @@ class Future:
     ref: cb.BlobRef
     file = None
     has_callbacks = False
+    number = math.inf  # no program forks
 
     def __init__(self, program: Program, work: Work, id: str, is_own: bool) -> None:
         self.id, self.key, self.what = id, work.result_key or None, work.name
@@ -83,7 +85,7 @@ class Future:
     def set_result(self, result: bytes | LWW | LargeResult | Callable[[], LWW]) -> None:
         work, world = self.work, self._program.world
         if isinstance(result, LargeResult):
-            read: Any = result._read
+            read: Any = result.read
             self.large, self.ref, work.are_files_gone = result, read.args[1], True
             self._end()
             return
