@@ -19,7 +19,7 @@ from functools import partial
 import ray_sched
 from benchmarks import report
 from benchmarks.scheduler import Scheduler
-from benchmarks.users import EXECUTORS, IP, SETTLE_S, compare
+from benchmarks.users import EXECUTORS, IP, SETTLE_S, Contenders, compare
 
 CALLS = 500
 ROUNDS = 5
@@ -58,7 +58,7 @@ def main(locks: int) -> None:
         client = running.enter_context(ray_sched.connect(IP))
         negate = client.function(operator.neg, name="negate")
         client.limit("one", concurrency=1)
-        contenders = {
+        contenders: Contenders = {
             "ours": partial(timed_ms, partial(all_at_once, [negate.options(limit="one")])),
             "one after the other": partial(timed_ms, lambda: [negate(x).result() for x in range(CALLS)]),
         }

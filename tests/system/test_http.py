@@ -131,14 +131,14 @@ def test_errors_are_problem_details(
 
 
 def test_a_call_is_followed_until_its_result(http: httpx.Client) -> None:
-    started = http.post("/functions/wait?wait=false", json=[3.0])
+    assert http.get("/calls/nothing").status_code == 404  # the first question takes longest
+    started = http.post("/functions/wait?wait=false", json=[2.0])
     assert started.status_code == 202
     path = f"/calls/{started.json()['id']}"
     states = list(events(http, f"{path}/events"))
     assert [state["state"] for state in states][-2:] == ["running", "done"]
     assert http.get(path).json() == states[-1]
     assert states[-1]["result"] == "waited"
-    assert http.get("/calls/nothing").status_code == 404
 
 
 def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client, tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     for state in events(http, f"{path}/events"):
         last = state["state"]
     assert last == "cancelled"
-    eventually(lambda: http.get(f"/api{path}").json()["error"], "the executor has started again")
+    eventually(lambda: http.get(f"/api{path}").json()["steps"][1:], "the executor has started again")
     call = http.get(f"/api{path}").json()
     assert (call["state"], call["error"]) == ("cancelled", "was cancelled while it ran")
     assert [step["what"] for step in call["steps"]] == ["waited", "wait"]
