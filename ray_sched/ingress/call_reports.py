@@ -106,11 +106,10 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
             for ip, count, size in owner.blobs.sizes()
         ],
         "limits": [_limit(limit, now) for _, limit in sorted(owner.rules.limits.items())],
-        "lock_count": len(locks := owner.rules.locks),
         "locks": [
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
             for name, lock in heapq.nlargest(
-                MAX_LOCKS_SHOWN, locks.items(), key=lambda each: len(each[1].calls)
+                MAX_LOCKS_SHOWN, owner.rules.locks.items(), key=lambda each: len(each[1].calls)
             )
         ],
         "calls_by_function": owner.counts.by_function(waiting),

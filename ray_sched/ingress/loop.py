@@ -111,10 +111,9 @@ class IngressLoop:
         try:
             sockets = {port: self._bound(port) for port in ports.SCHEDULER}
             now = time.monotonic()
-            self._files = Files.open(
-                partial(runtime_file, config), config
-            )  # they belong to the process that has the ports
-            self._has_own_file = config.kvs.host != "embedded"  # otherwise it is the store's
+            # They belong to the process that has the ports.
+            self._files = Files.open(partial(runtime_file, config), config)
+            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path  # else the store's
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
             self.calls = calls = CallHandler(

@@ -199,9 +199,8 @@ class CallOwner(Attempts):
     def _waiting(self) -> tuple[int, int]:
         """Return how many calls count against the limits of the queue, and their bytes."""
         queued, inputs, rules = self.dispatcher.waiting, self.inputs, self.rules
-        return queued.count + len(inputs.waiting) + len(
-            rules.waiting
-        ), queued.bytes + inputs.bytes + rules.bytes
+        calls = queued.count + len(inputs.waiting) + len(rules.waiting)
+        return calls, queued.bytes + inputs.bytes + rules.bytes
 
     def _join(self, header: Header, id: str, arguments: bytes, now: float) -> bool:
         """Return whether another call has the key. Its result is that of this call, too."""

@@ -129,14 +129,10 @@ def call_batch(
         except BaseException as error:
             given = [error] * len(rows)
         for position, result in zip(rows, given, strict=True):
-            is_whole = served is not None and type(result) is tuple
-            results[position] = (
-                Failed(result)
-                if isinstance(result, BaseException)
-                else WholeTuple(result)
-                if is_whole
-                else result
-            )
+            if isinstance(result, BaseException):
+                results[position] = Failed(result)
+            else:
+                results[position] = WholeTuple(result) if served and type(result) is tuple else result
     return results
 
 
