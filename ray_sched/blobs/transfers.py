@@ -17,6 +17,7 @@ import contextlib
 import hmac
 import logging
 import secrets
+import selectors
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -28,7 +29,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.errors import BadMessageError
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
-from ray_sched.wire.readiness import Socket
+from ray_sched.wire.readiness import Socket, Waker
 from ray_sched.wire.sockets import LITERAL_ADDRESS, new_context
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ GONE_S: Final = 10
 """A connection ends when the other machine has acknowledged nothing for this time."""
 SILENT_S: Final = 60.0
 """The same for a server whose machine answers."""
-LOOK_MS: Final = 200
+LOOK_S: Final = 0.2
 """Time between two looks whether the connection is still there."""
 MAX_REQUEST_BYTES: Final = 1000
 MAX_IDLE: Final = 32
@@ -73,7 +74,6 @@ class BlobServer:
         self._authenticator = Authenticator(self._context, keys)
         self._socket = socket = _new_socket(self._context, zmq.ROUTER)
         socket.maxmsgsize = MAX_REQUEST_BYTES
-        socket.rcvtimeo = int(shared_files.SPARE_S * 1000)
         try:
             if keys is not None:
                 keys.bind(socket, FROM_EXECUTORS)
@@ -87,23 +87,28 @@ class BlobServer:
             raise OSError(f"cannot listen on {ip}: {error}") from error
         address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self.origin = f"{address if keys is None else keys.address_with_key(address)} {self._token}"
-        threading.Thread(target=self._run, name="blobs", daemon=True).start()
+        self._is_closed, self._waker = False, Waker()
+        self._thread = threading.Thread(target=self._run, name="blobs", daemon=True)
+        self._thread.start()
 
     def close(self) -> None:
-        if not self._context.closed:
+        if not self._is_closed:
+            self._is_closed = True
+            self._waker.wake()
+            self._thread.join()
+            self._waker.close()
             self._authenticator.close()
             self._context.term()
 
     def _run(self) -> None:
-        with self._socket, contextlib.suppress(zmq.ContextTerminated):
-            while True:
-                try:
+        with self._socket:
+            while not self._is_closed:
+                if _wait(self._socket, zmq.POLLIN, shared_files.SPARE_S, self._waker):
                     peer, *_, request = self._socket.recv_multipart()
-                except zmq.Again:
+                    self._serve(peer, request)
+                elif not self._is_closed:
                     with contextlib.suppress(OSError):
                         self._on_idle()
-                else:
-                    self._serve(peer, request)
 
     def _serve(self, peer: bytes, request: bytes) -> None:
         replies: list[bytes | memoryview] = [b""]
@@ -199,7 +204,6 @@ class Fetcher:
         socket = _new_socket(context, zmq.DEALER)
         # So the socket can send only while it has its first connection.
         socket.immediate, socket.reconnect_ivl = 1, -1
-        socket.sndtimeo, socket.rcvtimeo = int(CONNECT_S * 1000), LOOK_MS
         if self._keys is not None:
             self._keys.connect(socket, 0, parts[3])
         socket.connect(f"tcp://{parts[1]}:{parts[2]}")
@@ -214,11 +218,27 @@ def _new_socket(context: zmq.Context[Socket], kind: int) -> Socket:
     return socket
 
 
+def _wait(socket: Socket, event: int, timeout_s: float, waker: Waker | None = None) -> bool:
+    """Return whether an event comes in time, and before a wake. With gevent, a wait within ZeroMQ would
+    stop all threads."""
+    if socket.poll(0, event):
+        return True
+    until = time.monotonic() + timeout_s
+    with selectors.DefaultSelector() as selector:
+        for each in filter(None, (socket, waker)):
+            selector.register(each.fileno(), selectors.EVENT_READ, each)
+        while (left_s := until - time.monotonic()) > 0:
+            if any(key.data is waker for key, _ in selector.select(left_s)):
+                return False
+            if socket.poll(0, event):
+                return True
+    return False
+
+
 def _request(socket: Socket, request: str) -> bytes:
-    try:
-        socket.send(request.encode())
-    except zmq.Again:
-        raise ConnectionError(f"no connection within {CONNECT_S:g} s") from None
+    if not _wait(socket, zmq.POLLOUT, CONNECT_S):
+        raise ConnectionError(f"no connection within {CONNECT_S:g} s")
+    socket.send(request.encode(), zmq.NOBLOCK)
     if not (reply := _reply(socket).bytes):
         raise FileNotFoundError(request.split()[2])
     return reply
@@ -227,7 +247,7 @@ def _request(socket: Socket, request: str) -> bytes:
 def _reply(socket: Socket) -> zmq.Frame:
     until = time.monotonic() + SILENT_S
     while time.monotonic() < until:
-        with contextlib.suppress(zmq.Again):
+        if _wait(socket, zmq.POLLIN, LOOK_S):
             return socket.recv(copy=False)
         if not socket.poll(0, zmq.POLLIN | zmq.POLLOUT):
             raise ConnectionError("the connection was closed")

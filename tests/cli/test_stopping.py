@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import time
@@ -83,3 +84,30 @@ def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
     assert run("down", "--now", "--host", HOST).returncode == 0
     assert (down.wait(), up.wait()) == (0, 0), up.lines
     assert [file.name for file in tmp_path.glob("backup*")] == ["backup"]
+
+
+def test_jobs_that_outlast_the_stop_are_repeated_or_listed_as_failed(
+    start: Callable[[str], Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work(name: str) -> str:
+        with open(tmp_path / name, "a") as file:
+            file.write(".")
+        while not (tmp_path / "may end").exists():
+            await asyncio.sleep(0.01)
+        return name
+
+    monkeypatch.setenv("RAY_SCHED_STOP_TIMEOUT_S", "10")
+    up = start("store")
+    with ray_sched.connect(HOST) as client:
+        remote = client.function(work, name="work")
+        once, twice = remote.enqueue("once").id, remote.options(retries=1).enqueue("twice").id
+    eventually(lambda: (tmp_path / "once").exists() and (tmp_path / "twice").exists(), "both run")
+    assert run("down", "--host", HOST).returncode == 0
+    up.wait()
+
+    (tmp_path / "may end").touch()
+    start("store")
+    with ray_sched.connect(HOST) as client:
+        assert client.future(twice).result(PATIENCE_S) == "twice"
+        assert [(job.id, job.attempts) for job in client.jobs(state="failed")] == [(once, 1)]
+    assert ((tmp_path / "once").read_text(), (tmp_path / "twice").read_text()) == (".", "..")
