@@ -281,7 +281,8 @@ class Executors:
             to_add = ""
         elif state.is_broken:
             to_add = f"correct executor.kinds.{kind}: {state.error}"
-        elif present and change.wanted >= most and not starting:
+        elif present and change.wanted >= most and all(e.info and e.address in demand.known for e in present):
+            # Before they have reported, their calls would fail for this reason.
             to_add = f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
         return SupplyOfKind(
             max(needed, others + change.wanted),

@@ -8,7 +8,6 @@ import threading
 
 import numpy as np
 import pytest
-import zmq
 
 from ray_sched.blobs import shared_files, transfers
 from ray_sched.blobs.result_folder import ResultFolder
@@ -17,6 +16,7 @@ from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import remove_files
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.waiting import eventually
 
 
 def test_a_forked_process_hashes_large_values_as_its_parent_does():
@@ -55,12 +55,12 @@ def test_only_who_has_the_token_gets_blobs(fetcher, monkeypatch):
     shared_files.remove(name)
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_transfer_ends_when_its_server_does(fetcher):
     def content_of(name):
         threading.Thread(target=server.close).start()
-        with contextlib.suppress(zmq.ZMQError):
-            server._socket.recv()  # until the context ends
-        raise FileNotFoundError
+        eventually(lambda: server._is_closed, "the server closes")
+        raise SystemExit  # its thread sends no reply
 
     server = BlobServer("127.0.0.1", None, content_of)
     with pytest.raises(ConnectionError, match="closed"):

@@ -198,10 +198,12 @@ def test_an_error_and_ctrl_c_cancel_the_remaining_calls(client, tmp_path, error)
     first = dask.delayed(wait)()
     later = [dask.delayed(lambda _, path: path.touch())(first, tmp_path / f"later{n}") for n in range(20)]
     other = client.function(abs).options(delay_s=0.5)(-1)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     try:
         with pytest.raises(error) as raised:
             dask.compute(later, dask.delayed(stop)(os.getpid(), dask_key_name="stop"), scheduler=client)
     finally:
+        signal.signal(signal.SIGINT, before)
         (tmp_path / "go").touch()
     concurrent.futures.wait(client.calls.unfinished())
     assert not [*tmp_path.glob("later*")] and other.result() == 1
