@@ -44,6 +44,8 @@ def test_an_executor_reports_its_start(bench: Bench) -> None:
     assert status.session
     for name in ("session", "oldest_report", "last_run_age_us"):
         status.ClearField(name)
+    assert status.origin.startswith(f"tcp://{bench.ip}:")
+    status.ClearField("origin")
     assert status == internal.ThreadStatus(
         ip=bench.ip, tid=3, running=True, type=internal.GPU, pid=os.getpid()
     )
