@@ -74,6 +74,8 @@ def _taken_apart(error: BaseException) -> tuple[Any, tuple[Any, ...], Any, Facto
     kind = _class_of(error)
     try:
         reduce = copyreg.dispatch_table.get(kind)
+        if getattr(reduce, "__module__", "") == "tblib.pickling_support":  # Dask sets it for all errors
+            reduce = None
         reduced: Any = reduce(error) if reduce else kind.__reduce_ex__(error, PROTOCOL)
         make, args, state = (*reduced, None)[:3]
         args = tuple(kind if each is type(error) else each for each in args)

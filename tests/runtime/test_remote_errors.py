@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import copy
+import copyreg
 import dataclasses
 import json
 import os
@@ -157,7 +158,11 @@ def test_an_error_whose_class_allows_no_subclass_arrives_as_it_is() -> None:
     assert (type(got), got.args) == (FinalError, ("tea",))
 
 
-def test_errors_inside_an_error_keep_their_classes() -> None:
+@pytest.mark.parametrize("with_tblib", [False, True])
+def test_errors_inside_an_error_keep_their_classes(with_tblib, monkeypatch) -> None:
+    if with_tblib:
+        reduce = pytest.importorskip("tblib.pickling_support").pickle_exception
+        monkeypatch.setitem(copyreg.dispatch_table, ValueError, reduce)
     error = ValueError(OtherArgumentsError(3, "text"))
     vars(error).update(attempts=[SlotError(code=4)])
     got = received(error)

@@ -51,7 +51,10 @@ class Port:
 
     @property
     def takes_requests(self) -> bool:
-        return self.owner == GROUP and self.number in (*ports.REQUEST_PORTS, ports.RELAY)
+        numbers = (
+            (*ports.REQUEST_PORTS, ports.RELAY) if self.owner == GROUP else map(ports.blob_port, range(2))
+        )
+        return self.number in numbers
 
 
 def table(owner: str) -> Iterator[tuple[str, Collection[int], set[str]]]:

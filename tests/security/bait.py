@@ -79,7 +79,8 @@ def _put(message: Message, path: Sequence[FieldDescriptor], payload: bytes) -> N
             if rest[1:]:
                 _put(value[key], rest[1:], payload)
         else:
-            value[key] = payload.decode() if entry.type == FieldDescriptor.TYPE_STRING else 1
+            is_string = entry.type == FieldDescriptor.TYPE_STRING
+            value[key] = payload.decode() if is_string else payload if entry.type in TEXTS else 1
     elif field.is_repeated:
         _put(value[0] if value else value.add(), rest, payload)
     else:
