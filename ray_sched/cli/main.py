@@ -163,7 +163,7 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     "--timeout-s",
     metavar="SECONDS",
     type=click.FloatRange(min=1),
-    help="Time for the whole stop, before everything is killed.  [default: 60 more than stop_timeout_s]",
+    help="Time for the whole stop, before everything is killed. Default: 60 more than stop_timeout_s.",
 )
 def down(host: str | None, address: str | None, now: bool, timeout_s: float | None) -> None:
     """Stop a group, and the Ray cluster that `up` started for it.
