@@ -225,8 +225,9 @@ def _wait(socket: Socket, event: int, timeout_s: float, waker: Waker | None = No
         return True
     until = time.monotonic() + timeout_s
     with selectors.DefaultSelector() as selector:
-        for each in filter(None, (socket, waker)):
-            selector.register(each.fileno(), selectors.EVENT_READ, each)
+        selector.register(socket.fileno(), selectors.EVENT_READ, socket)
+        if waker is not None:
+            selector.register(waker.fileno(), selectors.EVENT_READ, waker)
         while (left_s := until - time.monotonic()) > 0:
             if any(key.data is waker for key, _ in selector.select(left_s)):
                 return False
