@@ -261,7 +261,8 @@ def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, 
         assert [*map(outcome, late)] == [x * x for x in range(len(late))]
         executor.suspend()
         late[:] = [square(x) for x in range(500)]  # done before it counts as dead
-        eventually(late[-1].done, "the other executors take the rest", SLOW_S)
+        # Any call may go to the suspended executor, also the last one.
+        eventually(lambda: square(0).done(0.5), "the other executors take the rest", SLOW_S)
         return sum(future.running() for future in late if not future.done()) > 1
 
     eventually(has_several, "the suspended executor has several calls", SLOW_S)
