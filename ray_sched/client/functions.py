@@ -232,14 +232,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        name, options = remote._registered(), remote._options.of_job
-        if options.key is not None and isinstance(remote._name, Registration):
-            options = replace(options, fingerprint=remote._name.fingerprint)
+        name = remote._registered()
         return client.calls.call_function(
             name,
             args,
             keywords,
-            options=options,
+            options=remote._with_fingerprint(remote._options.of_job),
             consistency=remote._consistency,
             timeout_s=client.timeout_or_default(None),
             in_position=in_position,
@@ -258,6 +256,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         header = header_for_schedule(name, remote._options, needs)
         header.consistency = check_consistency(remote._consistency)
         return header, arguments.SerializeToString()
+
+    def _with_fingerprint(self, options: Options) -> Options:
+        """Add what a key needs to tell this function from others. It has to be registered."""
+        if options.key is None or not isinstance(self._name, Registration):
+            return options
+        return replace(options, fingerprint=self._name.fingerprint)
 
     def _registered(self) -> str:
         """Return the name, when the group is known to have the function."""
@@ -313,14 +317,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             if isinstance(error, ValueError) or items:  # a mistake of the caller, or it gets no future
                 raise
             return client.failed(qualified_name(self.function), error)
-        options = self._options
-        if options.key is not None and isinstance(self._name, Registration):
-            options = replace(options, fingerprint=self._name.fingerprint)
         return client.calls.call_function(
             name,
             args,
             keywords,
-            options=options,
+            options=self._with_fingerprint(self._options),
             response_key=response_key,
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
