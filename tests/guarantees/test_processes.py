@@ -260,14 +260,14 @@ def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, 
         executor.resume()
         assert [*map(outcome, late)] == [x * x for x in range(len(late))]
         executor.suspend()
-        late[:] = [square(x) for x in range(500)]  # done before it counts as dead
+        late[:] = [square(x) for x in range(3000)]
         # Any call may go to the suspended executor, also the last one.
         eventually(lambda: square(0).done(0.5), "the other executors take the rest", SLOW_S)
         return sum(future.running() for future in late if not future.done()) > 1
 
     eventually(has_several, "the suspended executor has several calls", SLOW_S)
     kill([executor])
-    assert [*map(outcome, late)] == [x * x for x in range(500)]
+    assert [*map(outcome, late)] == [x * x for x in range(3000)]
     assert {key: client.get(key) for key in finished} == finished
 
 

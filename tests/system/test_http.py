@@ -234,8 +234,7 @@ def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> N
         @settings(max_examples=3, deadline=None, database=None, suppress_health_check=list(HealthCheck))
         @given(case=found.ok().as_strategy())
         def check(case: schemathesis.Case) -> None:
-            for name in {"delay_s", "timeout_s"} & {*(case.query or ())}:  # it would wait, or give 504
-                del case.query[name]
+            (case.query or {}).pop("delay_s", None)  # the request would wait for up to 30 years
             case.call_and_validate(base_url=str(http.base_url), headers=HEADERS)
 
         check()
