@@ -111,9 +111,10 @@ class Functions:
         return [*self._pinned.copy(), *self._others.copy()]
 
     def is_stale(self, name: str, body: bytes) -> bool:
-        """Return whether the function is loaded with another body than this."""
+        """Return whether the function is loaded with another body than this. One with `setup` has another
+        pin for each body."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return loaded is not None and loaded.body != body
+        return loaded is not None and loaded.body != body and not function_of_pin(name)
 
     def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
         """Return the function, and give the process to its program.

@@ -7,12 +7,14 @@ import sys
 import threading
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from ray_sched.code import sources, variables
 from ray_sched.code.function_code import RUN
+from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.requests import RunRequest, run_header
@@ -55,6 +57,21 @@ def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
     assert functions.get("f")(None) == 1
     functions.reload("f")
     assert functions.get("f")(None) == 2
+
+
+def test_a_function_with_setup_does_not_look_changed_while_it_loads(bench: Bench) -> None:
+    """It would be loaded again, and its next call would wait for `setup` to run a second time."""
+    name, body, stale = private_name("f~1", FunctionSettings(replicas=1, program="p")), loaded_body(1), []
+
+    def read(key: str) -> object:
+        stale.append(functions.is_stale(name, body))
+        return bench.kvs.get(key)
+
+    functions = Functions(read, None)
+    bench.kvs.put_bytes(f"funcs/{name}", body)
+    functions.set_up(name, nullcontext())
+    assert stale == [False]
+    assert functions.get(name)(None) == 1
 
 
 def test_a_new_body_that_does_not_load_leaves_the_old_one(bench: Bench) -> None:
