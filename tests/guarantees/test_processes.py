@@ -11,7 +11,6 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -242,33 +241,6 @@ def test_an_executor_dies(client: Client, tmp_path: Path, retries: int, expected
     assert waiting.outcomes() == each(1)
     assert (running.runs(), waiting.runs()) == (each(1 + retries), each(1))
     assert_kept(running, expected)
-
-
-def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, tmp_path: Path) -> None:
-    calls = Calls(tmp_path / "calls").make(client).wait_until_running().let_end()
-    executor = psutil.Process(calls.pids().pop())
-    square = client.function(lambda x: x * x)
-    finished = {f"{tmp_path} {x}": x * x for x in range(300)}
-    assert [*map(outcome, [square.call(x, response_key=key) for x, key in enumerate(finished)])] == [
-        *finished.values()
-    ]
-    late: list[Any] = []
-
-    def has_several() -> bool:
-        """It gets several calls at once only if they are known to be short, as on a busy machine they may
-        not."""
-        executor.resume()
-        assert [*map(outcome, late)] == [x * x for x in range(len(late))]
-        executor.suspend()
-        late[:] = [square(x) for x in range(3000)]
-        # Any call may go to the suspended executor, also the last one.
-        eventually(lambda: square(0).done(0.5), "the other executors take the rest", SLOW_S)
-        return sum(future.running() for future in late if not future.done()) > 1
-
-    eventually(has_several, "the suspended executor has several calls", SLOW_S)
-    kill([executor])
-    assert [*map(outcome, late)] == [x * x for x in range(3000)]
-    assert {key: client.get(key) for key in finished} == finished
 
 
 def test_the_ingress_dies(group: Group, client: Client, tmp_path: Path) -> None:

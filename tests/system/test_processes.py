@@ -19,6 +19,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch.bound_ports import group_ports
+from tests.guarantees.calls import lines, note, outcome
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
@@ -118,6 +119,35 @@ def test_calls_go_on_while_the_scheduler_and_the_policy_are_stopped(
             os.kill(pid, signal.SIGCONT)
 
 
+def test_short_calls_that_a_dead_executor_has_not_started_go_on(client: Client, tmp_path: Path) -> None:
+    """The executor is suspended, and then restarts, within this group's long time-out."""
+    executor = psutil.Process(client.submit(os.getpid).result(WAIT_S))
+    square = client.function(lambda x: x * x)
+    finished = {f"{tmp_path} {x}": x * x for x in range(300)}
+    assert [*map(outcome, [square.call(x, response_key=key) for x, key in enumerate(finished)])] == [
+        *finished.values()
+    ]
+    late: list[Any] = []
+
+    def has_several() -> bool:
+        """It gets several calls at once only if they are known to be short, as on a busy machine they may
+        not."""
+        executor.resume()
+        assert [*map(outcome, late)] == [x * x for x in range(len(late))]
+        executor.suspend()
+        late[:] = [square(x) for x in range(3000)]
+        # Any call may go to the suspended executor, also the last one.
+        eventually(lambda: square(0).done(0.5), "the other executors take the rest")
+        return sum(future.running() for future in late if not future.done()) > 1
+
+    try:
+        eventually(has_several, "the suspended executor has several calls")
+    finally:
+        executor.kill()
+    assert [*map(outcome, late)] == [x * x for x in range(3000)]
+    assert {key: client.get(key) for key in finished} == finished
+
+
 def pins(group: Group) -> list[str]:
     executors = group.status()["policy"].get("executors", [])
     return sorted(pin for executor in executors for pin in executor["pinned_for"])
@@ -145,6 +175,28 @@ def test_dags_and_pins_survive_the_death_of_all_actors_but_the_store(
     client.register_dag("die_probe", ["die_incr"], wait_s=WAIT_S)
     client.delete_dag("die_probe")
     eventually(lambda: pins(group) == before, "the pins are the same")
+
+
+def test_functions_with_setup_stay_ready_through_the_death_of_all_actors_but_the_store(
+    group: Group, client: Client, tmp_path: Path
+) -> None:
+    def load() -> None:
+        note(tmp_path / "loads")
+
+    def ready() -> list[str]:
+        return [pin for pin in pins(group) if "die_model~" in pin]
+
+    model = client.function(abs, name="die_model", setup=load, replicas=2)
+    eventually(lambda: len(ready()) == 2, "both replicas are ready")
+    old = pids(group)
+    for role in CONTROL:
+        os.kill(old[role], signal.SIGKILL)
+    eventually(lambda: all(pids(group).get(role, old[role]) != old[role] for role in CONTROL), "new actors")
+    eventually(lambda: len(ready()) == 2, "the Policy has both pins again")
+    assert model(-1).result(WAIT_S) == 1
+    assert len(lines(tmp_path / "loads")) == 2
+    client.function(abs, name="die_model")
+    eventually(lambda: not ready(), "the pins end")
 
 
 def test_a_function_that_ends_its_process_fails_and_its_executor_gets_its_pins_again(
