@@ -113,15 +113,22 @@ def test_a_call_that_is_stopped_has_ended_when_the_next_one_starts(client, tmp_p
 def test_a_stopped_async_call_has_cleaned_up_when_the_next_one_starts(client, tmp_path, rule):
     async def roll_back():
         try:
+            (tmp_path / "begun").touch()
             await asyncio.sleep(1000)
         finally:
             await asyncio.sleep(0.2)
             (tmp_path / "clean").touch()
 
+    def has_begun():
+        """On a busy machine, the time may be over before its first step."""
+        stopped = client.function(roll_back).options(time_limit_s=0.2, **rule)()
+        following = client.function((tmp_path / "clean").exists).options(**rule)()
+        assert isinstance(stopped.exception(), TimeLimitError)
+        assert following.result() == (tmp_path / "begun").exists()
+        return following.result()
+
     client.limit("async", concurrency=1)
-    stopped = client.function(roll_back).options(time_limit_s=0.2, **rule)()
-    following = client.function((tmp_path / "clean").exists).options(**rule)()
-    assert isinstance(stopped.exception(), TimeLimitError) and following.result()
+    eventually(has_begun, "the call is stopped while it waits")
 
 
 def test_a_batch_has_the_locks_of_all_its_calls(client):
