@@ -175,6 +175,14 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                 self._done_callbacks = []
         super().add_done_callback(fn)
 
+    def _invoke_callbacks(self) -> None:
+        """Drop them afterwards. Many refer to this future, and a large result would stay until the next
+        collection of cycles."""
+        try:
+            super()._invoke_callbacks()  # type: ignore[misc]
+        finally:
+            self._done_callbacks = ()
+
     def set_result(self, result: Any) -> None:
         with self._condition:
             if self._state == PENDING and not self._waiting and not self._done_callbacks:
@@ -264,14 +272,16 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def done(self, timeout_s: float = 0.0) -> bool:
         """Return whether the call has a result or an error. Wait for it for up to `timeout_s` seconds."""
+        if timeout_s <= 0 and not self.has_ended():
+            timeout_s = nesting.pause_for_polling()
         if timeout_s > 0:
             concurrent.futures.wait([self], timeout_s)
-        return self._has_ended()
+        return self.has_ended()
 
     def running(self) -> bool:
         """Return whether an executor has the call, so that `cancel` needs `force`. This asks the
         scheduler."""
-        return not self._has_ended() and self._is_running(self)
+        return not self.has_ended() and self._is_running(self)
 
     def cancel(self, force: bool = False) -> bool:
         """Cancel the call if no executor has it yet.
@@ -282,7 +292,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         Returns:
             Whether the call is cancelled. Then `result` raises `concurrent.futures.CancelledError`.
         """
-        if not self._has_ended() and self._cancel(self, force) and super().cancel():
+        if not self.has_ended() and self._cancel(self, force) and super().cancel():
             self.set_running_or_notify_cancel()
         return self.cancelled()
 
@@ -322,7 +332,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def __await__(self) -> Generator[Any, None, R]:
         self.check_wait()
         result = asyncio.wrap_future(self)
-        return (result if self._has_ended() else nesting.Awaited(result)).__await__()
+        return (result if self.has_ended() else nesting.Awaited(result)).__await__()
 
     def __reduce__(self) -> tuple[Any, ...]:
         if (name_of := placeholders.naming.get()) is None:
@@ -337,27 +347,28 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def check_wait(self) -> None:
         """Not for users: raise DeadlockError if this thread would wait for ever."""
         for lock, (holder, is_own) in nesting.held_locks().items() if self.locks else ():
-            if lock in self.locks and not self._has_ended() and (is_own or self.stays_open(holder)):
+            if lock in self.locks and not self.has_ended() and (is_own or self.stays_open(holder)):
                 who = "this call has" if is_own else f"call {holder} has, and that may wait for this one"
                 raise DeadlockError(
                     f"{self.what} needs the lock {lock!r}, which {who}: call the Python function directly, "
                     "or do not wait for the result" + ("" if is_own else ", or make this call a job")
                 )
 
-    def _has_ended(self) -> bool:
-        return self._state in _ENDED  # `done` of the standard library takes a lock for it, three times a call
+    def has_ended(self) -> bool:
+        """Not for users: as `done`, but it never waits, and takes no lock."""
+        return self._state in _ENDED
 
     def _wait(self, timeout: float | None) -> BaseException | None:
         """Wait until the call has ended. Return its error if it ended without a result."""
         if self._state == FINISHED:
             return self._exception
-        if self._has_ended():
+        if self.has_ended():
             return super().exception()
         if self.locks:
             self.check_wait()
         until = None if timeout is None else time.monotonic() + timeout
         with nesting.waiting():
-            self._receive_until(self._has_ended, timeout)
+            self._receive_until(self.has_ended, timeout)
             if self._state == FINISHED:
                 return self._exception
             try:

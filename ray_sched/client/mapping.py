@@ -135,7 +135,7 @@ class Mapping:
         with self._lock:
             in_flight = deque(future for _, future, _ in self._calls.copy())
             while not self.is_sent:
-                if in_flight and not (oldest := in_flight.popleft()).done():
+                if in_flight and not (oldest := in_flight.popleft()).has_ended():
                     with nesting.waiting():
                         concurrent.futures.wait([oldest])
                 if (future := self._send_next()) is not None:

@@ -106,7 +106,7 @@ class SharedValues:
         return [future for future in self._unfinished() if future.number > self._since.get(key, 0)]
 
     def _remove_after(self, key: str, users: list[Future[Any]]) -> None:
-        if left := [future for future in users if not future.done()]:
+        if left := [future for future in users if not future.has_ended()]:
             self._connection.call_later(CHECK_S, partial(self._remove_after, key, left))
         elif self._since.pop(key, -1) > self._needs.last_job:
             self._kvs.remove_future(key)

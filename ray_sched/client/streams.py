@@ -90,14 +90,14 @@ class Items:
 
     def close(self) -> None:
         """Stop the generator."""
-        if not self.future.done():
+        if not self.future.has_ended():
             self._flush()
             self._abandon()
             self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.STREAM), CANCELLATION)
 
     def _is_ready(self) -> bool:
         """Raises TimedOutError if the next item is lost."""
-        is_done = self.future.done()
+        is_done = self.future.has_ended()
         if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
             self.close()
             raise TimedOutError(f"item {self._read} of {self.future.what} was lost on the way: call it again")
@@ -123,7 +123,7 @@ class Items:
         return item
 
     def _keep_reporting(self) -> None:
-        if not self.future.done():
+        if not self.future.has_ended():
             self._request(pb.Credit(id=self.future.id, read=self._read), CREDIT)
             self._connection.call_later(REPORT_S, self._keep_reporting)
 

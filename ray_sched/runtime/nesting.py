@@ -8,18 +8,23 @@ and the deepest call waits for no other: there is no deadlock.
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
+import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
 
 T = TypeVar("T")
+
+POLLING_S: Final = 0.5
+ROOM_S: Final = 0.1
 
 
 class Home(NamedTuple):
@@ -55,6 +60,8 @@ class Caller:
     """The calls that it runs for now: one, or a batch."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
+    polled_at: float = math.inf
+    """When it first asked whether an open call is done, or last made room for one."""
 
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
@@ -168,6 +175,21 @@ def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
     function = current()
     return _NO_ROOM_NEEDED if function is None else function.make_room()
+
+
+def pause_for_polling() -> float:
+    """Return how long this thread has to wait for an open call about which it only asks.
+
+    A function that polls makes room for `ROOM_S` after each `POLLING_S`: the call may find no other executor.
+    """
+    if (function := current()) is None or function.is_async:
+        return 0.0
+    now = time.monotonic()
+    if now - function.polled_at < POLLING_S:
+        function.polled_at = min(function.polled_at, now)
+        return 0.0
+    function.polled_at = now
+    return ROOM_S
 
 
 _awaiting: set[contextlib.ExitStack] = set()

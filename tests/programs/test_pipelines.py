@@ -22,6 +22,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def client(group):
+    gc.collect()  # errors of earlier tests refer to their futures
     with ray_sched.connect(group) as client:
         yield client
 
@@ -131,6 +132,20 @@ def test_a_result_stays_while_its_future_does(client):
     del future
     gc.collect()
     eventually(lambda: not results_here(), "it is freed")
+
+
+def test_a_result_is_freed_without_a_collection_of_cycles(client, gate, tmp_path):
+    async def awaited():
+        asyncio.get_running_loop().call_soon(gate.open)
+        return (await gate(np.ones(100_000))).sum()
+
+    gc.disable()
+    try:
+        keyed = client.function(np.sum).options(key=str(tmp_path))(gate(np.ones(100_000)))
+        assert asyncio.run(awaited()) == keyed.result() == 100_000
+        eventually(lambda: not results_here(), "both are freed", 20)
+    finally:
+        gc.enable()
 
 
 def test_callbacks_and_event_loops_read_large_results(client, gate):

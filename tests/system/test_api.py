@@ -129,7 +129,7 @@ def test_an_error_in_a_with_block_cancels_the_calls_that_wait(group: Group, tmp_
     assert len(list(tmp_path.iterdir())) < 30
 
 
-@pytest.mark.parametrize("way", ["as_completed", "wait", "done", "with", "asyncio"])
+@pytest.mark.parametrize("way", ["as_completed", "wait", "done", "polling", "with", "asyncio"])
 def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str) -> None:
     @client.function
     def leaves(depth: int) -> int:
@@ -150,6 +150,9 @@ def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str)
             concurrent.futures.wait(futures)
         elif way == "done":
             assert all(future.done(WAIT_S) for future in futures)
+        elif way == "polling":
+            while not all(future.done() for future in futures):
+                time.sleep(0.01)
         else:
             asyncio.run(gather())
         return sum(future.result(0) for future in futures)

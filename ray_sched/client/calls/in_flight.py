@@ -410,7 +410,7 @@ class InFlight:
             except Exception as error:
                 self.fail(call, error)
             except BaseException:
-                if call.header and not call.future.done():  # it may have been removed already
+                if call.header and not call.future.has_ended():  # it may have been removed already
                     self.unfinished[call.future] = sent[id] = call
                 raise
             results.popleft()
@@ -507,7 +507,7 @@ class InFlight:
 
 def _pass_on(to: Future[Any], ended: Future[Any]) -> None:
     """End a second future of the same call."""
-    if to.done():
+    if to.has_ended():
         return
     if ended.cancelled():
         concurrent.futures.Future.cancel(to)

@@ -389,7 +389,7 @@ class Calls:
                 state = self._open.state_of(future.id, call.timeout_s)
                 if not state and call.options.key is not None:  # it shares the result of another call
                     state = self._open.state_of(call.options.key, call.timeout_s)
-                return state in (SENT, DONE) and not future.done()
+                return state in (SENT, DONE) and not future.has_ended()
         return False
 
     def _cancel(self, future: Future[Any], force: bool) -> bool:
@@ -522,7 +522,7 @@ class Calls:
             if not self._is_original:
                 size = sum(len(call.arguments) for call in unaccepted)
                 opened.answers.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
-            if not all(call.is_accepted or call.future.done() for call in unaccepted):
+            if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(PAUSE_S)
         for call in waited_for:  # its arguments are too large for a message
             call.future.done(
