@@ -45,7 +45,7 @@ PROGRAMS = {
     "large functions": """
 shared = os.urandom(10_000_000)
 assert client.function(lambda i: shared[i], name="shared")(5).result() == shared[5]
-while ended.is_alive():
+while ended.is_alive() or not times:
     data = os.urandom(50_000_000)
     assert [*client.map(lambda i: data[i], range(20))] == [*data[:20]]
     times += 1
@@ -56,7 +56,7 @@ def fill():
     return len(b"x" * 2**33)
 
 fill = client.function(fill).options(retries=3)
-while ended.is_alive():
+while ended.is_alive() or not times:
     error = fill().exception()
     assert type(error) is ray_sched.OutOfMemoryError, error
     times += 1
@@ -75,6 +75,7 @@ pytestmark = [
 def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Foreground]:
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(tmp_path / "runtime"))  # as in a container
+    monkeypatch.setenv("RAY_SCHED_SCHEDULER_EXECUTOR_TIMEOUT_S", "90")  # for a restart on a busy machine
     with memory_limit(MEMORY) as limited:
         group = Foreground(*limited, *RAY_SCHED, "up", "--host", HOST)
         group.wait_for("Stop it with Ctrl-C")
