@@ -177,7 +177,8 @@ class Session:
         # Callbacks must not wait for the store.
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
         is_large = len(body) > PART_BYTES and not self.is_original and not is_in_callback
-        if is_large and is_constant:  # the scheduler would only store it
+        is_archive = self.is_original and not is_in_callback and sources.is_archive(name)
+        if (is_large and is_constant) or is_archive:  # ours would only store it; an original one lists it
             self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
         else:
             timeout_s = self.timeout_or_default(timeout_s)
@@ -197,7 +198,7 @@ class Session:
 
     def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
         """Upload the source files that a function needs, unless that was done a short time ago."""
-        if message.program and not self.is_original and not self._is_registered(message.program):
+        if message.program and not self._is_registered(message.program):
             self.register_message(sources.message_of(message.program), timeout_s)
 
     def register_piece(self, piece: Piece) -> None:

@@ -22,7 +22,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM
+from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -102,6 +102,10 @@ def message_of(name: str) -> cb.Function:
     """Return the message that stores an archive which `current` has returned."""
     archive = cb.Value(body=_archives[digest_in(name)], type=cb.BYTES).SerializeToString()
     return cb.Function(name=name, body=archive, expires=not name.startswith(LASTING_PROGRAM))
+
+
+def is_archive(name: str) -> bool:
+    return name.startswith((PROGRAM, LASTING_PROGRAM))
 
 
 def digest_in(name: str) -> str:

@@ -67,6 +67,9 @@ class ExecutorUpdates:
         """The processes whose deaths Ray has reported before that."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
+        self._unpins: dict[Address, dict[bytes, None]] = {}
+        """Those that wait for the end of a one-shot call. An original executor reads unpins first, and
+        ends."""
 
     # --- from executors ---
 
@@ -135,6 +138,7 @@ class ExecutorUpdates:
             self._apply_status(end, now)
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
+        self._send_unpins(status.address, now)
         if not status.running and (changed or not self.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._on_ended(status.address, now)
@@ -159,6 +163,7 @@ class ExecutorUpdates:
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d is silent and counts as gone", *address)
             self._silent[address] = now
+            self._send_unpins(address, now)
             self._events.add(ExecutorTimedOut(address, now))
             self._out.give_up(address)
         for address, since in list(self._silent.items()):
@@ -208,10 +213,20 @@ class ExecutorUpdates:
                 continue
             if kind == "unpin":
                 self._table.unpinned(address, message.decode())
-                self._out.unpin(address, message, now)
+                self._unpins.setdefault(address, {})[message] = None
+                if not self._table.is_booked(address):
+                    self._send_unpins(address, now)
             else:
+                self._send_unpins(address, now)
                 self._table.pin_sent(address)
                 self._out.put(address, kind, message)
+
+    def _send_unpins(self, address: Address, now: float) -> None:
+        functions = self._unpins.pop(address, ())
+        for function in () if self._table.has_left(address) else functions:
+            self._table.unpinned(address, function.decode())
+            self._table.await_restart(address, function.decode(), now)
+            self._out.unpin(address, function, now)
 
     def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
         """An executor's process has ended; `will_restart` says whether Ray restarts it. `pid` may be 0."""

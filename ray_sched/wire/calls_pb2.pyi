@@ -34,7 +34,7 @@ class CallOptions(_message.Message):
     def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "stay_bytes", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "schedule", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "stay_bytes", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "schedule", "request_id")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class CallHeader(_message.Message):
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
     OUTER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_FUTURES_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_HASH_FIELD_NUMBER: _ClassVar[int]
     REPETITION_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +94,7 @@ class CallHeader(_message.Message):
     has_replaced_files: bool
     outer_locks: _containers.ScalarMap[str, str]
     stay_bytes: int
+    has_futures: bool
     fingerprint: str
     arguments_hash: bytes
     repetition: int
@@ -100,7 +102,7 @@ class CallHeader(_message.Message):
     step: Step
     schedule: str
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
     __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long")

@@ -14,6 +14,7 @@ from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
 from ray_sched.client.functions import plain
 from ray_sched.client.request_builders import Continuation, DagFunction
+from ray_sched.code import function_code, sources
 from ray_sched.errors import (
     BadMessageError,
     DagExistsError,
@@ -68,6 +69,18 @@ def test_register_sends_functions_and_classes(scheduler: FakeScheduler, client: 
         client.register(given, "adder")
         cls, args = loads(cb.Function.FromString(scheduler.next_request(ports.FUNCTION_CREATE)).body)
         assert (cls.__name__, args) == ("Adder", (5,))
+
+
+def test_the_store_of_an_original_scheduler_gets_the_source_files(
+    scheduler: FakeScheduler, client: Client, kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Our executors may serve it."""
+    monkeypatch.setattr(function_code, "MAX_WITHIN", 0)
+    scheduler.reply(ports.FUNCTION_CREATE, OK)
+    client.register(len, "len")
+    sent = cb.Function.FromString(scheduler.next_request(ports.FUNCTION_CREATE))
+    stored = kvs.get_bytes(f"funcs/{cb.Value.FromString(sent.body).program}")
+    assert sent.name == "len" and cb.Value.FromString(stored).body == sources.current().archive
 
 
 def test_functions_are_listed_and_found_by_name(scheduler: FakeScheduler, client: Client) -> None:

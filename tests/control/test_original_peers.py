@@ -17,10 +17,11 @@ import zmq
 
 import ray_sched
 from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.future import Future
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.serialization.values import NOT_FOUND, from_value
+from ray_sched.serialization.values import NOT_FOUND, dumps, from_value
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.waiting import WAIT_S, eventually
@@ -187,6 +188,32 @@ def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neig
         if len(results) == 6:
             break
     assert sorted(results) == [10, 11, 12, 20, 21, 22]
+
+
+def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neighbours: Neighbours) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    client.has_only_ours = client.calls.has_only_ours = False  # as if it had connected now
+    first = client.submit(abs, -2)
+    common = [first]
+    client.submit(print, first, {"key": first}, common, (common,), [first, LARGE])
+    client._kvs.put_bytes(executor.wait_for("call")[0].response_key, dumps(2))
+    values = executor.wait_for("call", 2)[1].arguments.values
+    got = [WithoutRaySched(io.BytesIO(value.body)).load() for value in values[-5:]]
+    assert got == [2, {"key": 2}, [2], ([2],), [2, LARGE]]
+    together = pickle.loads(values[-3].joint)
+    assert together == ([2], ([2],)) and together[0] is together[1][0]
+
+
+def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    client.has_only_ours = client.calls.has_only_ours = True  # as if it had connected before
+    first: Future[int] = Future("an earlier call", "earlier", None, HOST)
+    first.set_result(dumps(2))
+    second = client.submit(sum, [first, first])
+    eventually(lambda: neighbours.actors[names.INGRESS].status()["waiting_calls"], "the call waits")
+    neighbours.our_executor()
+    assert not executor.received("call")
+    assert second.result(WAIT_S) == 4
 
 
 def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:

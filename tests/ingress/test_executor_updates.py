@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from ray_sched.cluster.messages import StatusReceived
+from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.errors import BadMessageError, NoResourcesError
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from tests.ingress import handlers
 from tests.ingress.handlers import CONFIG
@@ -98,6 +100,32 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
     for _ in range(2):  # the first one may be the answer to the pin
         ingress.report()
     assert len(ingress.statuses) == 3
+
+
+def test_no_call_meets_an_unpin_at_an_original_executor(ingress: Ingress) -> None:
+    """It would read the unpin first, and end."""
+    sent: list[str] = []
+    ingress.around.unpin = lambda *_: sent.append("unpin")
+    ingress.around.put_calls = lambda sends: sent.extend(kind for _, kind, _ in sends)
+
+    def call() -> None:
+        assert ingress.around.request(cb.FunctionCall(name="g")).success
+
+    def report(*functions: str) -> list[str]:
+        ingress.report(ingress.around.now, functions=functions)
+        ingress.handler.flush(ingress.around.now)
+        return sent
+
+    ingress.handler.learn(Update(1, 0, True, {}), ingress.around.now)
+    ingress.handler.learn_executors(([], {}), ingress.around.now)
+    report("f")
+    call()
+    ingress.executors.send(((*A, "unpin", b"f"),), ingress.around.now)
+    call()
+    assert sent == ["call"]
+    assert report("f") == ["call", "unpin"]
+    assert report("f") == ["call", "unpin"], "this status is from before its end"
+    assert report() == ["call", "unpin", "call"]
 
 
 def test_after_a_restart_the_policy_gets_one_status_of_each_executor(ingress: Ingress) -> None:

@@ -118,6 +118,7 @@ def test_the_control_plane_neither_reads_the_bait_nor_fails(bait: Bait, tmp_path
             "executor.runtime_dir": str(tmp_path),
             "gossip.period_s": 0.1,
             "constants.sync_period_s": 0.1,
+            "scheduler.executor_timeout_s": 600.0,  # the played executor sends no heartbeats
             "scheduler.pin_timeout_s": 0.05,
             "constants.request_timeout_s": 1.0,
         }

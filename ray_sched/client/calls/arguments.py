@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import OwnFile, write
+from ray_sched.blobs.shared_files import OwnFile, content_of, write
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
@@ -29,15 +29,15 @@ Given = cb.Arguments | cb.DagCall
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = ("files", "futures", "must_wait", "nested", "refusals")
+    __slots__ = ("by_name", "files", "futures", "must_wait", "refusals")
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
         """By their names in the message."""
         self.must_wait = False
         """Whether the call is sent only when these are done."""
-        self.nested: tuple[str, ...] | set[str] = ()
-        """The names of those that are within pickles."""
+        self.by_name = True
+        """Whether all functions that get these arguments have the program's modules."""
         self.refusals = 0
         """How often the scheduler did not have one. After the second time, large results are sent, too."""
         self.files: list[OwnFile] = []
@@ -54,11 +54,6 @@ class ArgumentDependencies:
             self.futures[name := f"#{future.number}"] = future
         return name
 
-    def nested_name_of(self, future: Future[Any]) -> str:
-        self.nested = self.nested if isinstance(self.nested, set) else set()
-        self.nested.add(name := self.name_of(future))
-        return name
-
 
 NO_DEPENDENCIES: Final = ArgumentDependencies()
 
@@ -73,7 +68,8 @@ def add_arguments(
     """
     if not isinstance(given, (list, tuple)):
         raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
-    token = placeholders.naming.set(needs.nested_name_of)
+    needs.by_name &= by_name
+    token = placeholders.naming.set(needs.name_of)
     try:
         _add_arguments(arguments, what, given, needs, shares, by_name)
     finally:
@@ -130,21 +126,25 @@ def without_files(header: Header, arguments: bytes) -> bytes:
     given: Given = cb.DagCall.FromString(arguments) if header.is_dag else cb.Arguments.FromString(arguments)
     for each in arguments_in(given).values():
         for place, value in enumerate(each.values):
-            if value.shared and value.joined:
-                _take_joined([value, *(each.values[place + offset] for offset in value.joined)])
-            elif value.shared:
-                _take_content(value)
+            if value.shared:
+                _pickle_again(each.values, place, by_name=False)
     return given.SerializeToString()
 
 
-def _take_joined(values: Sequence[cb.Value]) -> None:
-    objects = from_value(values[0])
-    values[0].shared, values[0].joint = "", to_value(objects).body
-    for value, obj in zip(values, objects, strict=True):
-        value.MergeFrom(to_value(obj))
+def put_nested_results(arguments: cb.Arguments, by_name: bool) -> None:
+    """Replace the futures within pickles by what `placeholders.reading` returns."""
+    for place, value in enumerate(arguments.values):
+        pickled = bytes(content_of(value.shared).parts[0]) if value.shared else value.joint or value.body
+        if placeholders.__name__.encode() in pickled:
+            _pickle_again(arguments.values, place, by_name)
 
 
-def _take_content(value: cb.Value) -> None:
-    whole = value.whole
-    value.CopyFrom(to_value(from_value(value)))
-    value.whole = whole
+def _pickle_again(values: Sequence[cb.Value], place: int, by_name: bool) -> None:
+    """Put a new pickle of an argument, and of those that are joined with it, into the message."""
+    first = values[place]
+    loaded = from_value(cb.Value(body=first.joint) if first.joint else first)
+    first.shared = ""
+    if first.joined:
+        first.joint = to_value(loaded, by_name=by_name).body
+    for offset, obj in zip((0, *first.joined), loaded if first.joined else (loaded,), strict=True):
+        values[place + offset].MergeFrom(to_value(obj, by_name=by_name))

@@ -15,17 +15,19 @@ import concurrent.futures
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any
 
-from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in, put_nested_results
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.errors import ExecutionError, NotRunningError
+from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import add_note
-from ray_sched.serialization.values import error_in
+from ray_sched.serialization.values import error_in, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -72,17 +74,18 @@ def resolved(needs: ArgumentDependencies, owner: object) -> Found:
     return ids, cb.Arguments(inputs=results).SerializeToString()
 
 
-def put_results(given: Given, futures: Mapping[str, Future[Any]], nested: Collection[str]) -> None:
-    """Put results into a call's message, after `when_done`. Original executors find only those that are
-    arguments of their own."""
+def put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:
+    """Put results into a call's message in the places of their futures, after `when_done`. So original
+    executors can read it."""
     results = {name: _result(future) for name, future in futures.items()}
     while True:
         for arguments in arguments_in(given).values():
+            with placeholders.using(placeholders.reading, cache(lambda name: from_value(results[name]))):
+                put_nested_results(arguments, by_name)
             for value in arguments.values:
                 if value.input:
                     value.CopyFrom(results[value.input])
                     value.whole = True
-        given.inputs.update({name: results[name].SerializeToString() for name in nested})
         if not isinstance(given, cb.DagCall) or not given.HasField("continuation"):
             return
         given = given.continuation.call

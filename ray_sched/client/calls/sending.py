@@ -45,7 +45,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.errors import BadMessageError, CallCancelledError, NotRunningError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
-from ray_sched.runtime import nesting, placeholders, spans
+from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -304,9 +304,8 @@ class Calls:
     def _send_resolved(self, call: OpenCall, given: Given) -> None:
         needs = call.dependencies
         futures, needs.futures = needs.futures, {}
-        inputs.put_results(given, futures, needs.nested)
-        with placeholders.using(placeholders.reading, lambda name: futures[name].result(0)):  # for a key
-            self._send(call, given)
+        inputs.put_results(given, futures, needs.by_name)
+        self._send(call, given)
 
     def _send(self, call: OpenCall, given: bytes | Given) -> None:
         if not isinstance(given, bytes):
@@ -531,7 +530,7 @@ class Calls:
 
 
 _STREAM: Final = pb.CallHeader(stream=True).SerializeToString()
-_HAS_INPUTS: Final = pb.CallHeader(stay_bytes=LARGE_BYTES).SerializeToString()
+_HAS_INPUTS: Final = pb.CallHeader(stay_bytes=LARGE_BYTES, has_futures=True).SerializeToString()
 
 
 @lru_cache(maxsize=1024)

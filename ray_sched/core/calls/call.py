@@ -85,6 +85,7 @@ class Header:
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)
+        self.needs_ours = self.is_ruled or fields.has_futures
         self.is_followed = self.is_kept or self.is_ruled
         """Whether others are told of its transitions."""
         self.turn: CallerId = fields.client_id or self.reply_to
@@ -155,7 +156,7 @@ class Call:
     @property
     def needs_ours(self) -> bool:
         """Whether original executors cannot run it: they do not report its end, and read no inputs."""
-        return bool(self.failures or self.inputs or self.header.is_ruled)
+        return bool(self.failures or self.inputs or self.header.needs_ours)
 
     @property
     def is_over(self) -> bool:

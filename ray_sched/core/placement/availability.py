@@ -6,6 +6,7 @@
   that time.
 - Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
   function (without a management node always). After the call they are free again with their next status.
+  They restart after an unpin, and are not free until then.
 - An overloaded executor is left out while others are available. It reported more than
   `policy.max_utilization` within `policy.window_s`, was sent more than `policy.max_recent_calls` within that
   time, or is suspected because messages to it could not be sent.
@@ -214,10 +215,15 @@ class Availability:
         """Send the executor no further one-shot call until its next status."""
         self._set_free(executor, False)
 
+    def is_booked(self, address: Address) -> bool:
+        executor = self.executors.get(address)
+        return executor is not None and not executor.free and self._is_free(executor)
+
     def _is_free(self, executor: Executor) -> bool:
         # Executors that are only known from other schedulers may be gone.
         is_by_load = executor.takes_runs and self._places_calls
-        return executor.reported and not is_by_load and (self._is_standalone or not executor.functions)
+        is_able = self._is_standalone or not executor.functions
+        return executor.reported and is_able and not is_by_load and not executor.unpinned
 
     def _update_free(self, executor: Executor) -> None:
         self._set_free(executor, self._is_free(executor))

@@ -68,6 +68,9 @@ class Executor:
     """The unconfirmed functions that are known only from other schedulers."""
     awaiting_status: bool = False
     """The next status counts as a change, for instance because the executor was sent an unpin."""
+    unpinned: tuple[str, float] | None = None
+    """An original executor ends after an unpin. Its statuses that name this function are from before that,
+    until this time."""
 
     free: bool = False
     """It is in the table's `free` pool."""

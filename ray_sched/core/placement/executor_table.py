@@ -33,6 +33,8 @@ __all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 MAX_PAUSE_S = 2.0
 """After a longer time between two checks for silent executors, this process itself was suspended."""
 
+RESTART_S = 10.0
+"""An original executor that still names a function so long after its unpin has not got that."""
 OURS_GRACE_S = 5.0
 """How long a status of one of our executors can arrive after its answer to a later pin: TCP repeats lost
 packets after up to three seconds."""
@@ -105,6 +107,8 @@ class ExecutorTable(Availability):
             self._set_suspected(executor, False)
             changed = True
         changed |= self._set_functions(executor, functions, now)
+        if executor.unpinned and (executor.unpinned[0] not in functions or now >= executor.unpinned[1]):
+            executor.unpinned = None
         changed |= executor.free != self._is_free(executor)
         self._update_free(executor)
         if status.utilization > self._policy.max_utilization:
@@ -134,6 +138,7 @@ class ExecutorTable(Availability):
             or functions != executor.listed
             or not running
             or executor.awaiting_status
+            or executor.unpinned
             or (executor.suspected and not executor.full)
             or (executor.unconfirmed and not executor.is_ours)
             or executor.kind != kind
@@ -182,6 +187,13 @@ class ExecutorTable(Availability):
         if executor is not None:
             executor.awaiting_status = True
             self._remove_function(executor, function)
+
+    def await_restart(self, address: Address, function: str, now: float) -> None:
+        """Send an original executor no one-shot call until it has restarted after this unpin."""
+        executor = self.executors.get(address)
+        if executor is not None and not executor.takes_runs:
+            executor.unpinned = function, now + RESTART_S
+            self._update_free(executor)
 
     def assume_free(self, address: Address) -> None:
         """Use an executor again that was sent unpins for everything and has not sent a status since."""

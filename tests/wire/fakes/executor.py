@@ -40,6 +40,7 @@ def _read_as_original(message: object) -> None:
     assert not arguments.keywords, "keyword arguments would be taken by position"
     for value in arguments.values:
         assert not value.shared, "an argument in shared memory would be read as b''"
+        assert not value.input and b"placeholders" not in value.body, "a future would be read as bytes"
         assert value.type in (m.DEFAULT, m.NUMPY, m.STRING), "an argument would be read as None"
 
 
