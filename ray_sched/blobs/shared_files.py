@@ -320,7 +320,7 @@ class Content:
     """The content of a file, by its path or as its bytes. Raises FileNotFoundError, and ValueError if the
     file has another format."""
 
-    def __init__(self, source: str | bytearray) -> None:
+    def __init__(self, source: str | bytearray | mmap.mmap) -> None:
         if isinstance(source, str):
             file = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
             try:

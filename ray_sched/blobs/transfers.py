@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import hmac
 import logging
+import mmap
 import secrets
 import selectors
 import threading
@@ -151,11 +152,11 @@ class Fetcher:
 
     def read(self, origin: str, name: str) -> shared_files.Content:
         """Return a blob in the memory of this process."""
-        memory: list[bytearray] = []
+        memory: list[bytearray | mmap.mmap] = []
 
         def write(chunk: memoryview, at: int, size: int) -> None:
             if not memory:
-                memory.append(bytearray(size))
+                memory.append(_new_memory(size))
             memory[0][at : at + len(chunk)] = chunk
 
         self.get(origin, name, write)
@@ -208,6 +209,16 @@ class Fetcher:
             self._keys.connect(socket, 0, parts[3])
         socket.connect(f"tcp://{parts[1]}:{parts[2]}")
         return socket
+
+
+def _new_memory(size: int) -> bytearray | mmap.mmap:
+    """Filling huge pages takes a fifth of the time."""
+    if size < CHUNK_BYTES or not hasattr(mmap, "MADV_HUGEPAGE"):
+        return bytearray(size)
+    memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):  # the kernel has none
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
 
 
 def _new_socket(context: zmq.Context[Socket], kind: int) -> Socket:
