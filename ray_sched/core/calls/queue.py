@@ -38,7 +38,7 @@ class CallQueue:
         """By depth and priority."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
-        self._taken = 0
+        self.count = self._taken = 0
 
     def __iter__(self) -> Iterator[Call]:
         for priorities in self._calls.values():
@@ -63,6 +63,7 @@ class CallQueue:
             others.extend(calls)
         for call in calls:
             call.queue = self
+        self.count += len(calls)
 
     def first(self) -> Call:
         """Return the call whose turn it is. Raises KeyError if the queue is empty."""
@@ -111,6 +112,7 @@ class CallQueue:
                 taken.append(following)
                 size += len(following.arguments) + following.input_bytes
         self._taken += is_turn
+        self.count -= len(taken)
         if not calls:
             del functions[header.name]
         elif is_turn:
@@ -146,7 +148,6 @@ class FunctionQueue(CallQueue):
         super().__init__(key.kind)
         self.key = key
         self.has_setup = False
-        self.count = 0
         self._oldest_at: float | None = None
 
     @property
@@ -158,14 +159,12 @@ class FunctionQueue(CallQueue):
 
     def add(self, calls: Sequence[Call], first: bool) -> None:
         super().add(calls, first)
-        self.count += len(calls)
         if self._oldest_at is not None:
             self._oldest_at = min(self._oldest_at, calls[0].came_at)
 
     def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
-        taken = super().take(call, most, is_turn)
-        self.count, self._oldest_at = self.count - len(taken), None
-        return taken
+        self._oldest_at = None
+        return super().take(call, most, is_turn)
 
 
 def _first_in(turns: Turns) -> Call:

@@ -3,13 +3,14 @@
 1. Such a call waits in the queue of the machine that has most of them. That machine's executors take it
    before other calls, so calls that consume results go before calls that produce them. Clients still take
    turns.
-2. An idle executor elsewhere takes it once it has waited for as long as the further bytes would travel.
-   Nobody knows how long its machine stays busy; this way it takes at most twice the best time.
+2. An idle executor elsewhere takes it once it has waited for as long as the further bytes would travel,
+   unless its machine is getting on, and should have run that whole queue by the time they would arrive.
 3. While other calls wait for that executor, it has to wait `PATIENCE` times as long.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter
@@ -68,9 +69,19 @@ class NearData:
                 is_idle = not executor.left_us and not self._others(queue.kind)
                 moving_s = (sizes[ip] - sizes[executor.ip]) / BYTES_PER_S
                 waited_s = now - (call.events[1] if call.events else call.came_at)
-                if waited_s >= moving_s * (1 if is_idle else PATIENCE) and self._has_turn(call, executor):
+                is_due = waited_s >= moving_s * (1 if is_idle else PATIENCE)
+                if is_due and self._busy_s(ip, queue, now) >= moving_s and self._has_turn(call, executor):
                     return queue, call, executor
         return None
+
+    def _busy_s(self, ip: str, queue: CallQueue, now: float) -> float:
+        """Estimate how long a machine needs for its queue: by usual run times, or by how long it has taken
+        no call."""
+        there = [each.sent_at for each in self._table.reporting[queue.kind] if each.ip == ip]
+        if not there:
+            return math.inf
+        work_s = queue.count * self._table.usual_us(queue.first().header.name) / 1e6
+        return max(work_s / len(there), now - max(there))
 
     def _others(self, kind: str) -> list[Call]:
         return [queue.first() for queue in self._waiting.lanes[kind] if queue.deepest >= 0]

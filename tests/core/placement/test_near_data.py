@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.near_data import PATIENCE
 from tests.core.group import ids
@@ -60,6 +62,17 @@ def test_an_idle_machine_takes_a_call_that_has_waited_as_long_as_its_inputs_trav
     assert group.tid(b) == 1
     group.finish(b)
     assert group.tids(group.needs("c", "a")) == [1], "it has a copy now"
+
+
+@pytest.mark.parametrize(("waiting", "moved"), [(3, 0), (30, 1)])
+def test_it_takes_none_from_a_machine_that_will_soon_have_run_all(waiting: int, moved: int) -> None:
+    group, busy = busy_with_a_result()
+    for number in range(waiting):
+        group.needs(str(number), "a", name="step")
+    group.dispatcher._executors.set_run_time("step", 100_000)
+    group.later(2)
+    assert ids(group.finish(busy)) == ["0"]
+    assert len(group.join(1, ip=ip(1))) == moved
 
 
 def test_a_machine_with_other_work_takes_it_much_later() -> None:
