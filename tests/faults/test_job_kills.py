@@ -1,7 +1,8 @@
 """Every confirmed job runs, and none without `retries` twice, however often everything is killed.
 
-After every second kill the runtime folder is deleted, too, as after a loss of power. With `SECONDS` set, as
-by `make faults`, there are 20 kills and 10,000 jobs.
+The group starts again in three ways, in turn: as a new pod, with another address and only the store's file;
+without its runtime folder, as after a loss of power; and with all its files. With `SECONDS` set, as by
+`make faults`, there are 20 kills and 10,000 jobs.
 """
 
 from __future__ import annotations
@@ -26,7 +27,6 @@ from tests.faults.workload import SEED
 from tests.guarantees.calls import SLOW_S, lines
 from tests.waiting import eventually
 
-HOST = "127.0.19.7"
 KILLS, JOBS = (20, 10_000) if os.environ.get("SECONDS") else (1, 400)
 SENDERS = 4
 
@@ -61,11 +61,12 @@ def test_confirmed_jobs_run_whenever_everything_is_killed(
     monkeypatch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(tmp_path / "runtime"))
     shop, rng = Shop(tmp_path / "runs"), random.Random(SEED)
     for kills in range(KILLS + 1):
-        up = Up("--host", HOST, "--executors", "2", "--no-web", "--kvs-path", str(tmp_path / "kvs.db"))
+        host = f"127.0.19.{70 + (kills + 2) // 3}"
+        up = Up("--host", host, "--executors", "2", "--no-web", "--kvs-path", str(tmp_path / "kvs.db"))
         up.wait_for("Stop it with Ctrl-C")
         command, stop = psutil.Process(up.process.pid), threading.Event()
         processes = [*command.children(recursive=True), command]
-        with ray_sched.connect(HOST, timeout_s=20.0) as client:
+        with ray_sched.connect(host, timeout_s=20.0) as client:
             senders = [
                 threading.Thread(target=shop.enqueue, args=(client, JOBS, stop)) for _ in range(SENDERS)
             ]
@@ -90,7 +91,7 @@ def test_confirmed_jobs_run_whenever_everything_is_killed(
         for sender in senders:
             sender.join()
         up.wait()
-        if kills % 2:
+        if kills % 3 < 2:
             shutil.rmtree(tmp_path / "runtime")
 
 
