@@ -20,7 +20,7 @@ from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
-from ray_sched.serialization.values import NOT_FOUND, failure
+from ray_sched.serialization.values import dumps, failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
@@ -40,8 +40,10 @@ from ray_sched.wire.sockets import check_response_address
 SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
 MAX_DELAY_S: Final = 100 * 365 * 86_400
 MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
-"""Clients of 0.2 add it to a function's name for several items of a map. If no such function exists, they
-call for each item."""
+"""Clients of 0.2 add it to a function's name for several items of a map."""
+ONE_BY_ONE: Final = dumps(([], {}, None))
+"""The answer that makes them call for each item: no results, no errors, no run time. After an error they
+would register the function again, and may deadlock."""
 
 
 class CallRequests:
@@ -248,7 +250,7 @@ class CallRequests:
         header, arguments = split(call, body)
         self._checked(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):
-            owner.results.callers.answer(("", header.reply_to), [id], [NOT_FOUND], now)
+            owner.results.callers.answer(("", header.reply_to), [id], [ONE_BY_ONE], now)
             return id
         self._counts[counter] += 1
         if header.is_kept:

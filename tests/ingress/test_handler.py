@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.errors import BadMessageError
+from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.group import ADDRESS, header
@@ -50,6 +51,12 @@ def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
     assert ingress.request(cb.FunctionCall(id="a-33", cancel=cb.WAITING)).success
     following = Ingress(tmp_path, ingress.node).begin().finish_all()
     assert following == [id for id in IDS[len(ingress.runs) :] if id != "a-33"]
+
+
+def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: Ingress) -> None:
+    assert ingress.request(cb.FunctionCall(name="f~several", id="a-1", reply_to=ADDRESS)).success
+    [(id, answer)] = ingress.pushed
+    assert (id, loads(answer), ingress.runs) == (b"a-1", ([], {}, None), [])
 
 
 def test_a_loop_takes_turns_with_other_programs(ingress: Ingress, loop: Any) -> None:
