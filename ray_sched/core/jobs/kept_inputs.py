@@ -1,6 +1,8 @@
 """The inputs of a job in its row: the ids of the calls that it needs, and the results that are there.
 
-A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
+A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program;
+without `kvs.path` only if the job fails, so that it can be run again. It is held until the job's last commit.
+
 When the row is loaded, a call that is no longer known gets a stand-in that has only its result. The job goes
 on waiting for other jobs, and fails if it has waited for a plain call, because that is lost.
 """
@@ -31,21 +33,41 @@ class KeptInputs:
         """For each job, by the ids of its inputs. A result that is not there yet is empty."""
         self._incomplete: dict[Call, None] = {}
         """The jobs that may get a result without a transition of their own."""
+        self._large: dict[Call, dict[Call, None]] = {}
+        """The inputs that each job holds here."""
+        self.copying: set[Call] = set()
+        """The jobs of which a large input may still get to the store."""
 
     def update(self, job: Call, now: float) -> bool:
-        """Note the results that have come, and return whether there are any."""
+        """Note the results that have come. Return whether there are any, or the copying has ended."""
         answers = self._answers.get(job) or self._answers.setdefault(job, dict.fromkeys(job.inputs, b""))
         missing, has_grown = [id for id, answer in answers.items() if not answer], False
+        was_copying = job in self.copying
+        self.copying.discard(job)
         for id in missing:
             source = self._owner.table.calls.get(id)
             if source is not None and source.state == DONE and source.detail[0] == pb.Outcome.DONE:
                 answers[id] = self._lasting(source, program_of(job.id), now)
                 has_grown |= bool(answers[id])
-        if job.state == DONE or all(answers.values()):
+                self._copy(job, source, now)
+        if job not in self.copying and (job.state == DONE or all(answers.values())):
             self._incomplete.pop(job, None)
         else:
             self._incomplete[job] = None
-        return has_grown
+        return has_grown or (was_copying and job not in self.copying)
+
+    def _copy(self, job: Call, source: Call, now: float) -> None:
+        """Hold an input if it is large, and begin its copy if that is due."""
+        if (blob := self._owner.blobs.of.get(source)) is None:
+            return
+        if source not in self._large.setdefault(job, {}):
+            self._large[job][source] = None
+            source.holds += 1
+        has_failed = job.state == DONE and job.detail[0] not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
+        is_due = has_failed or (job.state != DONE and self._owner.is_durable)
+        if is_due and blob.machines and not (blob.key or blob.error):
+            self._owner.blobs.keep(blob, now)
+            self.copying.add(job)
 
     def grown(self, now: float) -> list[Call]:
         """Return the jobs whose rows have to be written again."""
@@ -53,11 +75,9 @@ class KeptInputs:
 
     def _lasting(self, source: Call, program: str, now: float) -> bytes:
         """Return an answer that needs no machine; none until a large result is in the store."""
-        answer, blobs = source.answer, self._owner.blobs
+        answer = source.answer
         if answer_forms.is_blob(answer):
-            if (blob := blobs.of.get(source)) is None or not blob.key:
-                if blob is not None and not blob.error and self._owner.is_durable:
-                    blobs.keep(blob, now)
+            if (blob := self._owner.blobs.of.get(source)) is None or not blob.key:
                 return b""
             self._use(program, blob.key, now)
             return answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
@@ -68,7 +88,9 @@ class KeptInputs:
     def serialized(self, job: Call) -> bytes:
         return cb.Arguments(inputs=self._answers[job]).SerializeToString() if job in self._answers else b""
 
-    def forget(self, job: Call) -> None:
+    def forget(self, job: Call, now: float) -> None:
+        self._owner.results.release([*self._large.pop(job, ())], now)
+        self.copying.discard(job)
         self._answers.pop(job, None)
         self._incomplete.pop(job, None)
 

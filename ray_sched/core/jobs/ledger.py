@@ -64,7 +64,7 @@ class Ledger:
         self.gates: dict[Address, int] = {}
         """Executors whose further messages have to wait, and for which commit."""
         self.unstored: dict[Call, float] = {}
-        """The calls whose results are on their way to the store, with the times of their ends, in order."""
+        """The calls whose results or inputs are on their way to the store, and when they ended, in order."""
         self.unconfirmed: set[Call] = set()
         """New calls that are refused if their commit fails."""
         self._config = config
@@ -142,7 +142,7 @@ class Ledger:
             self._new.add(call)
         if call.inputs:
             self._inputs.update(call, now)
-        if call.state == DONE and call.events[2] != STORE:
+        if call.state == DONE and (call.events[2] != STORE or call in self._inputs.copying):
             self.unstored.setdefault(call, call.events[1])
             if call in self._new:
                 self._dirty[call] = None
@@ -265,7 +265,7 @@ class Ledger:
         self._only_keys.discard(call)
         self._far.discard(call)
         self._loaded.discard(call)
-        self._inputs.forget(call)
+        self._inputs.forget(call, now)
         if call in self._held:
             self._held.remove(call)
             self.owner.results.release([call], now)
@@ -290,7 +290,8 @@ class Ledger:
     def tick(self, now: float) -> None:
         self._now = now
         self.note_changes(now)
-        self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
+        for call in self._inputs.grown(now):
+            self._note(call, now)
         for call in [*self._far]:
             self._shelve(call, now)
         while self._recalled and self._recalled[0][0] <= now:

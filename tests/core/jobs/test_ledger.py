@@ -315,6 +315,26 @@ def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
     assert key == BLOBS + "large" and head.files.jobs._read("SELECT key FROM uses") == [(key,)]
 
 
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_a_job_that_fails_before_its_large_input_is_stored_can_be_run_again(
+    stopped: Head, is_durable: bool
+) -> None:
+    head = stopped.up(is_durable=is_durable)
+    assert head.node
+    head.submit("plain", **PLAIN)
+    head.submit("job", inputs=["plain"])
+    head.owner.results.depart(CLIENT, head.now)
+    reference = cb.BlobRef(name="large", size=10**7, machines=["10.0.0.1"])
+    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
+    head.later(1)
+    head.fail()
+    head.later(1)
+    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], [], head.now)
+    head.later(2)
+    assert "plain" not in head.calls and head.retry("job").ids
+    assert answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key == BLOBS + "large"
+
+
 def test_a_job_fails_if_the_plain_call_that_it_needs_is_lost(head: Head) -> None:
     head.submit("plain", **PLAIN)
     head.submit("job", inputs=["plain"])
