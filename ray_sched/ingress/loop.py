@@ -358,8 +358,9 @@ class IngressLoop:
         if body == WANTS_REASON:
             socket, envelope, _ = peer
             config, executors = self._config, self.calls.table.executors.values()
-            # A group without executors may wait for original ones.
-            is_ours = all(e.takes_runs for e in executors) if executors else bool(config.ray_address)
+            # A group that starts no executors may wait for original ones.
+            starts_ours = bool(config.ray_address or config.executors_on_host)
+            is_ours = all(e.takes_runs for e in executors) if executors else starts_ours
             is_ours &= config.standalone and config.kvs.host == "embedded"
             words = [ONLY_OURS] * is_ours + [message_types.DURABLE] * bool(config.kvs.path)
             about = " ".join([self._versions, message_types.OWNS_CALLS, message_types.HAS_JOBS, *words])

@@ -380,3 +380,13 @@ def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_room(
             ingress.until(has_room)
             assert cb.DagSchedule.FromString(schedules.recv()).output_key == "last"
         assert not ingress.loop.counts["dropped_send"]
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_a_client_may_connect_before_the_executors_of_its_group_have_reported(count: int) -> None:
+    setting = Setting(Config(host="127.0.8.29").replace(**{"executor.count": count}))
+    try:
+        setting.in_loop(lambda now: setting.loop.calls.learn(Update(1, 0, True, {}), now))
+        assert (b"only-ours" in setting.request(ports.CONNECT, WANTS_REASON)[1]) == bool(count)
+    finally:
+        setting.close()
