@@ -273,7 +273,7 @@ class Connection:
             until = math.inf if timeout_s is None else time.monotonic() + timeout_s
             while not is_done() and not self._closed and (now := time.monotonic()) < until:
                 self._receive(min(until, now + IDLE_S))
-        except (OSError, ValueError):
+        except (OSError, ValueError, zmq.ZMQError):  # another thread may have closed the sockets
             if not self._closed:
                 raise
         finally:
