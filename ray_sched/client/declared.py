@@ -62,6 +62,9 @@ VERSIONS: Final = "ray_sched/versions/"
 """The beginning of the keys of versions: by a function's name, and by the hash of a program's sources."""
 CHECK_S: Final = 60.0
 """A version from further in the future than this does not count: its machine's clock was wrong."""
+_BEGAN_AT: Final = time.time()
+"""The time of this program's executors. It is before that of each function, so they never replace what the
+program has registered: their variables may differ."""
 
 
 class _Settings(FunctionOptions, Changes, total=False):
@@ -338,7 +341,7 @@ class _Declaration:
             _write(client, name, min(own, other or own))
         if not is_program:
             return None
-        _write(client, _hash(sources.current().archive), _Version(imported_at))
+        _write(client, _hash(sources.current().archive), _Version(_BEGAN_AT))
         return Snapshot(self.function)
 
 
