@@ -7,7 +7,9 @@ pickled: for original executors, and for executors on which the modules cannot b
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import pickle
 from typing import Any, Final
 
 from ray_sched import pickling
@@ -65,6 +67,7 @@ def build_function(
         if named or sent or large:
             value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
             value.data_bytes = sum(len(piece.content) for piece in large or ())
+            value.setup = _setup_by_name(body)
             if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
                 value.body = _with_code(body, name)
         else:
@@ -92,6 +95,16 @@ def build_function(
     process_objects.warn(name)
     message.body = body
     return message
+
+
+def _setup_by_name(body: Any) -> bytes:
+    """Return the pickle of a function's `setup` if that can be imported, and is not async."""
+    served = getattr(body, "function", None)
+    setup = served.setup if isinstance(served, Served) else None
+    if inspect.isfunction(setup) and setup.__module__ != "__main__" and not is_async(setup):
+        with contextlib.suppress(pickle.PicklingError, AttributeError):
+            return pickle.dumps(setup, PROTOCOL)
+    return b""
 
 
 def _checked(function: Any, name: str) -> Any:

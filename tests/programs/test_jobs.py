@@ -217,3 +217,58 @@ def test_the_shop_takes_orders_in_forked_web_workers(program: Program, group: st
         for job in reminders:
             client.cancel(job.id)
         assert client.unschedule("shop-report")
+
+
+NESTING = """
+import ray_sched
+
+SCALE = 1
+
+@ray_sched.function
+def inner():
+    return SCALE
+
+@ray_sched.function
+def outer():
+    return inner().result()
+"""
+
+
+def test_a_nested_call_leaves_a_function_to_its_program(program: Program) -> None:
+    main = "import nests as n; n.outer().result(); n.SCALE = 5; print(n.inner().result(), n.outer().result())"
+    program.write({"nests.py": NESTING, "main.py": main})
+    assert program.run() == "5 5\n"
+
+
+NEEDY = {
+    "framework.py": """
+import sys
+
+def set_up():
+    sys.modules[__name__].is_ready = True
+""",
+    "needy.py": """
+import framework, ray_sched
+
+framework.is_ready
+
+@ray_sched.function(setup=framework.set_up)
+def module():
+    import needy
+    return needy.__name__
+""",
+    "main.py": """
+import framework, ray_sched
+
+framework.set_up()
+import needy
+
+print(needy.module().result())
+ray_sched.connect().function(abs, name="needy.module")  # its pin ends
+""",
+}
+
+
+def test_a_module_may_need_its_setup_before_it_is_imported(program: Program) -> None:
+    program.write(NEEDY)
+    assert program.run() == "needy\n"

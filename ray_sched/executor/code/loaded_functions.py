@@ -14,7 +14,7 @@ import gc
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Any, Final
@@ -343,8 +343,19 @@ class Functions:
                     self._programs.enter(program, variables)
                 return loads_pickle(value.named)
         except Exception:
+            if (setup := _take_setup(value)) is not None:  # as for the models of Django
+                setup()
+                return self._object_in(value, program, variables)
             # The program's modules cannot be imported here. Perhaps the function does not need all of them.
             made = from_value(value) if value.body else None
             if made is None or getattr(made, "__name__", "") == UNAVAILABLE:
                 raise
             return made
+
+
+def _take_setup(value: cb.Value) -> Any:
+    """Remove a function's `setup` from its message, and return it if it can be imported."""
+    pickled, value.setup = value.setup, b""
+    with suppress(Exception), nesting.importing():
+        return loads_pickle(pickled) if pickled else None
+    return None
