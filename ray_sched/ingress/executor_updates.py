@@ -212,9 +212,10 @@ class ExecutorUpdates:
             if self._table.has_left(address):
                 continue
             if kind == "unpin":
-                self._table.unpinned(address, message.decode())
                 self._unpins.setdefault(address, {})[message] = None
-                if not self._table.is_booked(address):
+                if self._table.is_booked(address):
+                    self._table.unpinned(address, message.decode())
+                else:
                     self._send_unpins(address, now)
             else:
                 self._send_unpins(address, now)
