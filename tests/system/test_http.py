@@ -184,8 +184,14 @@ def test_a_running_call_is_cancelled(http: httpx.Client) -> None:
     for state in events(http, f"{path}/events"):
         last = state["state"]
     assert last == "cancelled"
-    eventually(lambda: http.get(f"/api{path}").json()["steps"][1:], "the executor has started again")
-    call = http.get(f"/api{path}").json()
+    call = {}
+
+    def has_its_run() -> bool:
+        """The executor knows of it before its end, and again after its restart."""
+        call.update(http.get(f"/api{path}").json())
+        return bool(call["steps"][1:])
+
+    eventually(has_its_run, "the executor answers")
     assert (call["state"], call["error"]) == ("cancelled", "was cancelled while it ran")
     assert [step["what"] for step in call["steps"]] == ["waited", "wait"]
 
