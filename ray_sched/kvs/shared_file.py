@@ -204,12 +204,12 @@ def _has_foreign_log(path: str, timeout_s: float) -> bool:
     stamps: set[bytes] = set()
     stamp_page, logged_version = 0, version
     for number, page in itertools.chain([first], pages):
-        if number == 1:
+        if number == 1 and page.startswith(_MAGIC):
             logged_version = _FILE_HEADER.unpack_from(page)[2]
         if (found := _stamps(page)) and stamp_page in (0, number):
             stamp_page = number
             stamps.update(found)
-    if logged_version < version:
+    if logged_version < version and not stamps:
         return True
     if stamps:
         size = len(first[1])
@@ -222,7 +222,8 @@ def _has_foreign_log(path: str, timeout_s: float) -> bool:
 
 
 def _logged_pages(path: str) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and the content of each page in the log."""
+    """Yield the number and the content of each page in the log. After a crash, the last ones may have the
+    content of earlier frames: SQLite writes a frame's header first."""
     with suppress(FileNotFoundError, struct.error), open(f"{path}-wal", "rb") as log:
         size, salt = _LOG_HEADER.unpack(log.read(_LOG_HEADER.size))
         while _FILE_HEADER.size < size <= _MAX_PAGE_BYTES:

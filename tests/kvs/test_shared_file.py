@@ -179,3 +179,20 @@ def test_a_log_of_an_earlier_format_is_applied_if_it_fits(path: Path, name: str,
         shutil.copy(HERE / name, target)
     assert sum(key.startswith("new ") for key in keys(target)) == (50 if is_own else 0)
     assert beside(target) == ([] if is_own else ["-wal.foreign-1"])
+
+
+@pytest.mark.parametrize(
+    "content", [bytes(4096), b"SQLite format 3\0".ljust(4096, b"\0")], ids=["other", "first"]
+)
+def test_a_log_counts_although_a_kill_has_left_half_a_frame(path: Path, content: bytes) -> None:
+    """The frame says that it has the first page, but still has the content of an earlier frame."""
+    with closing(Store(str(path))) as store:
+        store.put("key", LWW(1, b"v"))
+        copy = killed(path)
+    with open(f"{copy}-wal", "r+b") as log:
+        salt = log.read(32)[16:24]
+        while (header := log.read(24))[8:16] == salt:
+            log.seek(4096, os.SEEK_CUR)
+        log.seek(-len(header), os.SEEK_CUR)
+        log.write((1).to_bytes(4, "big") + bytes(4) + salt + bytes(8) + content)
+    assert keys(copy) == {"key"} and beside(copy) == []
