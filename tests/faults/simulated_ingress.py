@@ -18,7 +18,7 @@ from ray_sched.core.calls.blobs import AWAY_S
 from ray_sched.core.calls.call import SENT, Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
-from ray_sched.core.calls.inputs import NOT_STORED
+from ray_sched.core.calls.inputs import BLOCKED, NOT_STORED
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
 from ray_sched.core.calls.table import CallTable, Record
@@ -174,7 +174,9 @@ class Rules:
                 require(self._world.store.had_faults, "an error has a cause", work, error)
             else:
                 check_loss(source, self._world)
-                require("retries" in error or source.has_files, "a lost result is made again", source, error)
+                is_blocked = BLOCKED in error and (source.options.limit or source.options.lock)
+                has_reason = "retries" in error or source.has_files or is_blocked
+                require(has_reason, "a lost result is made again", source, error)
         elif kind == pb.Outcome.FAILED:
             is_loss = error in (ENDED, SILENT, CRASHED) or (len(work.invalid) == 2 and "counts" in error)
             require(is_loss or (work.failures and error == work.failure), "an error has a cause", work, error)

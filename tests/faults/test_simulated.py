@@ -61,6 +61,10 @@ RARE = (
 """The usual number of seeds has to reach all of these."""
 
 
+def test_a_dag_does_not_wait_for_a_lost_input_that_needs_its_own_limit() -> None:
+    simulate(997)
+
+
 def test_the_guarantees_hold() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS):

@@ -27,6 +27,7 @@ from ray_sched.wire.codec import parse
 
 WAITS: Final = (INPUTS,)
 LOST: Final = "its result was lost with its machine"
+BLOCKED: Final = f"{LOST}; making it again needs the limit or the lock that this DAG has"
 FREED: Final = "its result is needed to make a lost one again, but was removed"
 UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"
 NOT_STORED: Final = "its result cannot be fetched from its machine, and the store does not take it"
@@ -103,6 +104,10 @@ class Inputs:
                 return _error(each.id, each.header.name, value, reason)
             elif (blob := self._blobs.of.get(each)) is None or blob.is_lost:
                 missing.append(each)
+        for each in missing if call is not whole else ():
+            if _share_a_rule(each, whole):  # the DAG has begun, and does not let go of it
+                value = failure(BLOCKED, cause=cb.RemoteError.RESULT_LOST)
+                return _error(each.id, each.header.name, value, BLOCKED)
         for each in missing:
             self.make_again(each, now)
         call.input_bytes = size
@@ -203,6 +208,11 @@ class Inputs:
             return self._blobs.answer(blob)
         has_failed = source.detail[0] != pb.Outcome.DONE  # when it was made again
         return NOT_READY if has_failed or answer_forms.is_blob(source.answer) else source.answer
+
+
+def _share_a_rule(one: Call, other: Call) -> bool:
+    a, b = one.header, other.header
+    return bool((a.limit and a.limit == b.limit) or (a.lock and a.lock == b.lock))
 
 
 def _error(id: str, name: str, answer: bytes, text: str) -> InputError:
