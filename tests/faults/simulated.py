@@ -270,10 +270,23 @@ class Simulation:
             if call.state != DONE and not (call.state == SENT and not call.detail[1]):
                 yield call.id, call.state, call.detail, work
 
+    def _waits_behind_arguments(self) -> bool:
+        """Return whether a call needs the result of one that still has time to get its arguments."""
+        calls = self.ingress.handler.owner.table.calls if self.ingress.is_up else {}
+        inputs = (
+            calls[id] for call in calls.values() if call.state == HELD for id in call.inputs if id in calls
+        )
+        return any(
+            each.state == HELD and each.detail[0] == ARGUMENTS and self.world.now < each.detail[1]
+            for each in inputs
+        )
+
     def _settle(self) -> None:
         world, until = self.world, self.world.now + SETTLE_S
         while (unsettled := next(self._unsettled(), None)) is not None:
             open_calls = [f.work for each in self.programs for f in each.futures if not f.is_done]
+            if self._waits_behind_arguments():
+                until = world.now + SETTLE_S
             require(world.now < until, "every accepted call ends", unsettled, open_calls)
             world.run(world.now + 0.5 + self.rng.random())
         self.ingress.journal.kills.clear()
