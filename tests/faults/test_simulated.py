@@ -61,10 +61,6 @@ RARE = (
 """The usual number of seeds has to reach all of these."""
 
 
-def test_a_dag_does_not_wait_for_a_lost_input_that_needs_its_own_limit() -> None:
-    simulate(997)
-
-
 def test_the_guarantees_hold() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS):
@@ -79,7 +75,7 @@ def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(s
             simulate(seed, (record, is_written))
 
 
-@pytest.mark.parametrize("seed", [177, 241, 979, 1227, 1393, 4043, 6319, 7487, 8442, 8475, 8711])
+@pytest.mark.parametrize("seed", [177, 241, 961, 979, 997, 1227, 1393, 4043, 6319, 7487, 8442, 8475, 8711])
 def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
     simulate(seed)
 
