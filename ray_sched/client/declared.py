@@ -63,8 +63,8 @@ VERSIONS: Final = "ray_sched/versions/"
 CHECK_S: Final = 60.0
 """A version from further in the future than this does not count: its machine's clock was wrong."""
 _BEGAN_AT: Final = time.time()
-"""The time of this program's executors. It is before that of each function, so they never replace what the
-program has registered: their variables may differ."""
+"""Executors use this as their program's time of import. It is earlier than that of every function, so they
+do not register one again with their own variables."""
 
 
 class _Settings(FunctionOptions, Changes, total=False):

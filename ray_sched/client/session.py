@@ -178,7 +178,8 @@ class Session:
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
         is_large = len(body) > PART_BYTES and not self.is_original and not is_in_callback
         is_archive = self.is_original and not is_in_callback and sources.is_archive(name)
-        if (is_large and is_constant) or is_archive:  # ours would only store it; an original one lists it
+        # Our scheduler would only store it. An original one would list an archive as a function.
+        if (is_large and is_constant) or is_archive:
             self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
         else:
             timeout_s = self.timeout_or_default(timeout_s)

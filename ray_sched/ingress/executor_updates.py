@@ -68,8 +68,8 @@ class ExecutorUpdates:
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
         self._unpins: dict[Address, dict[bytes, None]] = {}
-        """Those that wait for the end of a one-shot call. An original executor reads unpins first, and
-        ends."""
+        """Unpins that wait until an original executor has finished its one-shot call. It would read them
+        first and exit, and the call would be lost."""
 
     # --- from executors ---
 

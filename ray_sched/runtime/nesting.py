@@ -178,7 +178,7 @@ def waiting() -> AbstractContextManager[None]:
 
 
 def pause_for_polling() -> float:
-    """Return how long this thread has to wait for an open call about which it only asks.
+    """Return how long `Future.done` has to wait in this thread.
 
     A function that polls makes room for `ROOM_S` after each `POLLING_S`: the call may find no other executor.
     """

@@ -105,7 +105,7 @@ class Inputs:
             elif (blob := self._blobs.of.get(each)) is None or blob.is_lost:
                 missing.append(each)
         for each in missing if call is not whole else ():
-            if _share_a_rule(each, whole):  # the DAG has begun, and does not let go of it
+            if _share_a_rule(each, whole):  # a running DAG keeps its limit and its lock
                 value = failure(BLOCKED, cause=cb.RemoteError.RESULT_LOST)
                 return _error(each.id, each.header.name, value, BLOCKED)
         for each in missing:

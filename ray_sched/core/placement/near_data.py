@@ -4,7 +4,7 @@
    before other calls, so calls that consume results go before calls that produce them. Clients still take
    turns.
 2. An idle executor elsewhere takes it once it has waited for as long as the further bytes would travel,
-   unless its machine is getting on, and should have run that whole queue by the time they would arrive.
+   unless its own machine is expected to finish its queue before the bytes would arrive.
 3. While other calls wait for that executor, it has to wait `PATIENCE` times as long.
 """
 
