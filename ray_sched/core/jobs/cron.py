@@ -3,13 +3,21 @@
 An expression for all hours follows real time, so its intervals stay the same when the clocks change. Any
 other follows the wall clock: a time that a change repeats counts the first time, and one that it skips counts
 at the moment of the change.
+
+The rules of a zone come from the package `tzdata`, or from the system if that has a newer release.
 """
 
 from __future__ import annotations
 
+import contextlib
+import zoneinfo
 from datetime import datetime, timedelta
+from functools import cache
+from importlib import resources
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import tzdata  # type: ignore[import-untyped]
 from cronsim import CronSim, CronSimError
 
 from ray_sched.errors import BadMessageError
@@ -22,7 +30,7 @@ class Cron:
         """Raises BadMessageError."""
         self._expression = expression
         try:
-            self._zone = ZoneInfo(timezone or "UTC")
+            self._zone = _zone(timezone or "UTC")
         except (LookupError, ValueError, OSError):
             raise BadMessageError(
                 f"{timezone!r} is not a time zone: give a name such as 'Europe/Berlin' or 'UTC'"
@@ -62,3 +70,22 @@ class Cron:
             if datetime.fromtimestamp(unix_s, self._zone).replace(tzinfo=None) == wall:
                 return unix_s
             wall = wall.replace(second=0) + timedelta(minutes=1)
+
+
+@cache
+def _zone(name: str) -> ZoneInfo:
+    """Raises LookupError, ValueError, OSError."""
+    package = resources.files(tzdata)
+    if _system_release() > tzdata.IANA_VERSION or name not in package.joinpath("zones").read_text().split():
+        return ZoneInfo.no_cache(name)  # it prefers the system's files
+    with package.joinpath(f"zoneinfo/{name}").open("rb") as file:
+        return ZoneInfo.from_file(file, name)
+
+
+def _system_release() -> str:
+    """Return the release of the system's time zone files, such as "2025b"; "" if it is not known."""
+    for folder in zoneinfo.TZPATH:
+        with contextlib.suppress(OSError, ValueError), Path(folder, "tzdata.zi").open() as file:
+            release = file.readline().removeprefix("# version").strip()
+            return release if release[:4].isdigit() else ""
+    return ""

@@ -1,9 +1,14 @@
 from __future__ import annotations
 
+import zoneinfo
+from collections.abc import Iterator
 from datetime import datetime
+from importlib import resources
+from pathlib import Path
 
 import pytest
 
+from ray_sched.core.jobs import cron as cron_module
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.errors import BadMessageError
 
@@ -57,3 +62,26 @@ def test_a_wrong_expression(expression: str) -> None:
 def test_a_wrong_time_zone(timezone: str) -> None:
     with pytest.raises(BadMessageError, match="is not a time zone"):
         Cron("* * * * *", timezone)
+
+
+@pytest.fixture
+def system_zones(tmp_path: Path) -> Iterator[Path]:
+    """The system's folder of time zones. There, Tokyo has the rules of UTC."""
+    (tmp_path / "Asia").mkdir()
+    (tmp_path / "Asia/Tokyo").write_bytes(resources.files("tzdata").joinpath("zoneinfo/UTC").read_bytes())
+    before = zoneinfo.TZPATH
+    zoneinfo.reset_tzpath([tmp_path])
+    cron_module._zone.cache_clear()
+    yield tmp_path
+    zoneinfo.reset_tzpath(before)
+    cron_module._zone.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("release", "offset"), [("2019c", "+09:00"), ("unknown", "+09:00"), (None, "+09:00"), ("2999a", "+00:00")]
+)
+def test_the_newer_rules_of_a_time_zone_win(system_zones: Path, release: str | None, offset: str) -> None:
+    if release is not None:
+        (system_zones / "tzdata.zi").write_text(f"# version {release}\n")
+    at = Cron("0 9 * * *", "Asia/Tokyo").after(unix_s("07-01 12:00+00:00"))
+    assert at == unix_s(f"07-02 09:00{offset}")
