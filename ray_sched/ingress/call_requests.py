@@ -155,7 +155,7 @@ class CallRequests:
 
     def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         credit = parse(pb.Credit, body)
-        self._owner.credit(credit.id, credit.read)
+        self._owner.credit(credit.id, credit.read, now)
         return self._accept_later(peer, "")
 
     def on_confirmation(self, body: bytes, peer: Peer, now: float) -> AnyReply:
@@ -193,7 +193,7 @@ class CallRequests:
     def on_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         call = parse(cb.FunctionCall, body)
         if call.cancel == cb.NOT_YET:
-            self._owner.credit(call.id, call.read)
+            self._owner.credit(call.id, call.read, now)
             return cb.GenericResponse().SerializeToString()
         if call.cancel:
             was_waiting = self._owner.cancel(call.id, SCOPES.get(call.cancel, pb.Cancellation.WAITING), now)

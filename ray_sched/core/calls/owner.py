@@ -280,10 +280,12 @@ class CallOwner(Attempts):
             ]
         return any([self._cancel(call, scope, now) for call in calls if not call.header.is_step])
 
-    def credit(self, id: str, read: int) -> None:
+    def credit(self, id: str, read: int, now: float) -> None:
         """The caller of a generator has read so many items."""
-        call = self.table.calls.get(id)
-        if call is not None and (session := self._session_of(call)) is not None:
+        if (call := self.table.calls.get(id)) is None:
+            return
+        self.table.drop_items(call, read, now)
+        if (session := self._session_of(call)) is not None:
             self.sessions.send_credit(session, call.value, read)
 
     def locate(self, id: str, unreachable: str, now: float) -> bytes:
@@ -371,8 +373,10 @@ class CallOwner(Attempts):
         if progress.is_start:
             self.rules.on_started(self.whole(call), now)
             return
-        if progress.HasField("item") and STREAM not in call.marks:
-            self.table.transition([call], STREAM, now)
+        if progress.HasField("item"):
+            if STREAM not in call.marks:
+                self.table.transition([call], STREAM, now)
+            self.table.add_item(call, progress.number, progress.SerializeToString(), now)
         if header.reply_to:
             self.results.callers.progress((header.caller, header.reply_to), id, progress, now)
 
@@ -497,6 +501,7 @@ class CallOwner(Attempts):
                 self.inputs.take(call)
             elif call.state == DONE and not call.header.is_step and answer_forms.is_blob(call.answer):
                 self.blobs.add(call, [*filter(None, map(self.table.calls.get, call.inputs))], now)
+        self.results.repeat_items(now)
         self.results.restore([call for call in calls if call.state == DONE and not call.header.is_step], now)
         for call in calls:
             if (call.state == QUEUED and call.queue is None) or (

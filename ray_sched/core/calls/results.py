@@ -28,6 +28,7 @@ from ray_sched.core.calls.table import FORGET, FORGOTTEN, STORE, CallTable
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 
 SENT_WHOLE_BYTES: Final = 1 << 16
 """A larger result that is stored for its caller is not sent, too: the caller reads it if it wants it."""
@@ -156,6 +157,15 @@ class Results:
         """Hold calls for a restart, or for clients that look them up after one."""
         if calls:
             self._hold(self._restored, calls, now + RESTORED_S)
+
+    def repeat_items(self, now: float) -> None:
+        """Send the unread items of streams again after a restart, before any later item or result. Clients
+        ignore those that they have."""
+        for call, items in self._table.unread.items():
+            if call.header.reply_to:
+                to = call.header.caller, call.header.reply_to
+                for _, progress in sorted(items.items()):
+                    self.callers.progress(to, call.id, cb.Progress.FromString(progress), now)
 
     def restore(self, calls: list[Call], now: float) -> None:
         """Go on with the calls that an earlier process has ended."""

@@ -49,6 +49,7 @@ WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
 stored."""
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
+ITEM, READ = "item", "read"
 """The other kinds of records."""
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
@@ -63,6 +64,9 @@ class CallTable:
         """What the journal does not have yet. It has to be written before any effect of these changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
         """The latest calls that have left the table, or were refused, without arguments and results."""
+        self.unread: dict[Call, dict[int, bytes]] = {}
+        """The items of each stream that its caller may lack: serialized `Progress` messages, by number. Their
+        executor does not keep them."""
         self.changed: dict[Call, None] | None = None
         """The calls with `is_kept` that were added or have changed. Whoever sets this empties it."""
         self.on_ruled: Callable[[Sequence[Call], float], None] = lambda calls, now: None
@@ -92,6 +96,17 @@ class CallTable:
             call.inputs = ids
         self.records.append((NEEDS, [call.id for call in calls], now, None, inputs))
 
+    def add_item(self, call: Call, number: int, progress: bytes, now: float) -> None:
+        self.unread.setdefault(call, {})[number] = progress
+        self.records.append((ITEM, [call.id], now, number, progress))
+
+    def drop_items(self, call: Call, read: int, now: float) -> None:
+        """Drop the items of a stream whose numbers are below `read`."""
+        items = self.unread.get(call, {})
+        if any(number < read for number in items):
+            self.unread[call] = {number: item for number, item in items.items() if number >= read}
+            self.records.append((READ, [call.id], now, read, None))
+
     def transition(
         self, calls: Sequence[Call], event: str, now: float, detail: Any = None, values: Any = None
     ) -> None:
@@ -110,6 +125,8 @@ class CallTable:
             for call in calls:
                 del self.calls[call.id]
                 call.value, call.arguments = None, b""
+                if call.marks:
+                    self.unread.pop(call, None)
             self.forgotten.extend(calls)
         elif event == SHELVE:
             for id in ids:
@@ -151,6 +168,8 @@ class CallTable:
                 yield RESTORE, [call.id for call in calls], 0.0, header.raw, [*map(_fields_of, calls)]
         if calls := [call for call in self.calls.values() if call.inputs]:
             yield NEEDS, [call.id for call in calls], 0.0, None, [call.inputs for call in calls]
+        for call, items in self.unread.items():
+            yield from ((ITEM, [call.id], 0.0, number, progress) for number, progress in items.items())
 
     def restore(self, records: Iterable[Record]) -> None:
         """Repeat the records of an earlier process."""
@@ -161,6 +180,10 @@ class CallTable:
                 self.set_inputs([self.calls[id] for id in ids], values, at)
             elif event == REWRITE:
                 self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
+            elif event == ITEM:
+                self.add_item(self.calls[ids[0]], detail, values, at)
+            elif event == READ:
+                self.drop_items(self.calls[ids[0]], detail, at)
             elif event == RESTORE:
                 header = header_of(detail)
                 for id, (arguments, came_at, *fields, latest) in zip(ids, values, strict=True):

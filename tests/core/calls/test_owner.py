@@ -112,7 +112,7 @@ def test_credit_reaches_the_generator(group: Group) -> None:
     read: list[int] = []
     run.on_credit = read.append
     for id in "1", "unknown":
-        group.owner.credit(id, 7)
+        group.owner.credit(id, 7, group.now)
     group.flush()
     assert read == [7]
 

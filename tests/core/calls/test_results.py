@@ -123,3 +123,29 @@ def test_a_restarted_ingress_repeats_its_last_answers_to_clients_of_0_2(
     group.later(after_s)
     group.restart()
     assert group.answers == {"1": [value(5)] * answers}
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_restart_sends_the_unread_items_of_a_stream_again(
+    group: Group, from_snapshot: bool, has_ended: bool
+) -> None:
+    (run,) = group.call(id="1", stream=True)
+    for number in range(4):
+        group.nodes[0].outcomes.progress(run, cb.Progress(number=number, item=value(number)))
+    group.finish(run) if has_ended else group.report(0)
+    group.owner.credit("1", 2, group.now)
+    group.later(2)
+    assert not group.nodes[0].outcomes.schedulers[0].reports.unconfirmed, "the executor has them no more"
+    group.messages.clear()
+    group.restart(from_snapshot=from_snapshot)
+    items = [each.progress.item for message in group.messages for each in message.progress]
+    assert items == [value(2), value(3)]
+
+
+def test_unread_items_leave_with_their_call(group: Group) -> None:
+    (run,) = group.call(id="1", stream=True)
+    group.nodes[0].outcomes.progress(run, cb.Progress(item=value(0)))
+    group.finish(run)
+    group.confirm()
+    assert not group.calls and not group.owner.table.unread
