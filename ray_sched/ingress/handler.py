@@ -30,6 +30,7 @@ from ray_sched.core.calls.programs import Program, Programs, detached, program_o
 from ray_sched.core.calls.table import HAND_OVER, SEND
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
+from ray_sched.core.clock import SteadyClock
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import ReplicasWanted
@@ -140,8 +141,9 @@ class CallHandler:
         self._debug = log.isEnabledFor(logging.DEBUG)
         self.programs = Programs(files.programs, now)
         choices = random.Random(config.policy.seed or rng.getrandbits(64))
+        self._clock = clock = SteadyClock(time.time() - now)
         self.owner = owner = CallOwner(
-            config, self.table, load_policy(config.policy), choices, rng.getrandbits(63), time.time() - now
+            config, self.table, load_policy(config.policy), choices, rng.getrandbits(63), clock.offset_s
         )
         self._dispatcher = owner.dispatcher
         self._functions = owner.dispatcher.functions
@@ -239,6 +241,14 @@ class CallHandler:
             self._counts.warn("open calls are lost if the scheduler ends now", error)
 
     # --- time ---
+
+    def read_clock(self, now: float) -> None:
+        """Follow the system's clock. Call this before each heartbeat."""
+        has_stepped = self._clock.follow(time.time() - time.monotonic(), now)
+        self.owner.sessions.unix_offset_s = self._clock.offset_s
+        if has_stepped and self.executors.is_restored:
+            log.warning("the clock was set: schedules and jobs follow it now")
+            self.jobs.on_clock_step(now)
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
@@ -395,7 +405,8 @@ class CallHandler:
 
     def on_registered(self, function: str) -> None:
         """Let calls run the new code of a function. Each registration has a later time than the last one."""
-        self._registered_us = max(time.time_ns() // 1000, self._registered_us + 1)
+        before_us = max(self._registered_us, self._dispatcher.codes.get(function, 0))
+        self._registered_us = max(time.time_ns() // 1000, before_us + 1)
         self._dispatcher.codes[function] = self._registered_us
 
     def learn_executors(self, known: Known, now: float) -> None:
@@ -442,7 +453,7 @@ class CallHandler:
         self._ledger.restore(now)
         owner.restore_rules(starts, now)
         self.jobs.schedules.restore()
-        self.jobs.due_at = now
+        self.jobs.on_clock_step(now)
         journal.snapshot = lambda: ([record] for record in owner.table.snapshot())
         owner.table.records.clear()
         self._write_journal(journal.rewrite)

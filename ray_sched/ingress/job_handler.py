@@ -19,6 +19,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.jobs import rows
+from ray_sched.core.jobs.clock_steps import ClockSteps
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.placement.executor import Address
@@ -89,6 +90,7 @@ class JobHandler:
         self.file = file
         self.ledger = Ledger(config, owner, file)
         self.schedules = Schedules(self.ledger)
+        self._clock_steps = ClockSteps(self.ledger)
         self.due_at = math.inf
         """When `flush` has to begin a commit, or to go on with a request."""
         self._max_name_bytes = config.constants.max_name_bytes
@@ -185,6 +187,12 @@ class JobHandler:
         if now >= self._renew_at:
             self._renew_at = now + USES_PERIOD_S
             self._lists.run(file.needs, self._renew_uses, now)
+        self.due_at = -math.inf
+
+    def on_clock_step(self, now: float) -> None:
+        """The clock has made a step, or may have before this process began."""
+        self.schedules.on_step(now)
+        self._clock_steps.on_step(now)
         self.due_at = -math.inf
 
     def _expire(self, now: float) -> None:

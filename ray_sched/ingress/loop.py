@@ -283,8 +283,8 @@ class IngressLoop:
                 longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
                 sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - time.monotonic())))
                 now = time.monotonic()
-                if now >= next_tick:  # the clock may have been set
-                    calls.owner.sessions.unix_offset_s = time.time() - time.monotonic()
+                if now >= next_tick:
+                    calls.read_clock(now)
                 if woken:
                     for act in self.mailbox.take():
                         act(now)

@@ -10,7 +10,6 @@ import heapq
 import itertools
 import logging
 import os
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile
+from ray_sched.kvs.timestamps import steady_time
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, split
 from ray_sched.kvs.value_rows import Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
@@ -84,13 +84,13 @@ class Store:
         scratch: bool = False,
         lock_timeout_s: float = 5.0,
         max_bytes: int = 2**63,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self.path = os.path.abspath(os.path.expanduser(path)) if path else ""
         self.bytes = 0
         """About how much memory all keys and values take."""
         self._max_bytes = max_bytes
-        self._clock = clock
+        self._clock = clock or steady_time()
         self.on_change: Callable[[str], None] = lambda key: None
         """Called with each key that changes."""
         self._values: dict[str, StoredValue] = {}

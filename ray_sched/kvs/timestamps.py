@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from ray_sched.core.clock import SteadyClock
+
 PER_SECOND: Final = 10
 PRUNE_AT: Final = 10_000
 MAX_READ_AHEAD: Final = 100_000
@@ -21,6 +23,18 @@ HIGHEST: Final = 2**64 - 1
 
 def timestamp_of(unix_s: float) -> int:
     return int(unix_s * PER_SECOND)
+
+
+def steady_time() -> Callable[[], float]:
+    """Return a function like `time.time` that does not follow short steps of the clock."""
+    clock = SteadyClock(time.time() - time.monotonic())
+
+    def read() -> float:
+        now = time.monotonic()
+        clock.follow(time.time() - now, now)
+        return now + clock.offset_s
+
+    return read
 
 
 class Timestamps:

@@ -77,14 +77,18 @@ class Single(StoredValue):
     lattice: Lattice | None = None
     _written_at = 0
     """The timestamp that a write needs to win."""
+    _is_own_time = False
+    """Whether `_written_at` was not ahead of this machine's clock. If it is now, the clock was set back."""
 
     def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
-        before, written_before = self.lattice, self._written_at
+        before, written_before, was_own_time = self.lattice, self._written_at, self._is_own_time
         merged = written
         if isinstance(written, LWW):
-            if not replaces and written.timestamp < written_before:
+            if not replaces and written.timestamp < written_before and not self._was_clock_set_back():
                 return None
-            self._written_at = _not_ahead(written.timestamp) if replaces else written.timestamp
+            own_time = _not_ahead(written.timestamp)
+            self._written_at = own_time if replaces else written.timestamp
+            self._is_own_time = self._written_at == own_time
             if isinstance(before, LWW):
                 is_new = (
                     max(written.size, before.size) >= LARGE_BYTES and written.at(before.timestamp) != before
@@ -96,7 +100,7 @@ class Single(StoredValue):
             return None
 
         def undo() -> None:
-            self.lattice, self._written_at = before, written_before
+            self.lattice, self._written_at, self._is_own_time = before, written_before, was_own_time
 
         self.lattice = merged
         return RowChange({0: merged}, _length(merged) - _length(before), undo)
@@ -105,7 +109,10 @@ class Single(StoredValue):
         self.lattice = lattice
         self.bytes = _length(lattice)
         if isinstance(lattice, LWW):
-            self._written_at = _not_ahead(lattice.timestamp)
+            self._written_at, self._is_own_time = _not_ahead(lattice.timestamp), True
+
+    def _was_clock_set_back(self) -> bool:
+        return self._is_own_time and _not_ahead(self._written_at) < self._written_at
 
 
 def _not_ahead(timestamp: int) -> int:

@@ -23,6 +23,8 @@ MAX_SAVED_BYTES: Final = 1 << 20
 """A larger outcome is sent at once, and is not saved: copying it would take longer than sending it."""
 QUIET_S: Final = 1.0
 """After this time without a report, an unconfirmed one may be lost."""
+REPORTS_AHEAD: Final = 1_000_000
+"""A process numbers its reports at least so far above the last number that its predecessor has saved."""
 LAST_NUMBER: Final = 2**64 - 1
 
 SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
@@ -47,6 +49,11 @@ class Scheduler:
         """These two belong into `next`. Lists are faster."""
         self.has_news = self.has_to_repeat = False
 
+    def number_above(self, saved_report: int = 0) -> None:
+        """Keep the Ingress from taking the reports of this process for late ones of the process before."""
+        if saved_report:
+            self.reports.last = max(self.reports.last, saved_report + REPORTS_AHEAD)
+
 
 class Outcomes:
     """Not thread-safe.
@@ -55,7 +62,7 @@ class Outcomes:
         addresses: Those of the schedulers.
         save: Adds a record to the journal, whose `snapshot` is that of this object.
         new_session: Returns a random number that is not 0.
-        first_report: A number above those of all earlier processes.
+        first_report: A number above those of all earlier processes, unless the clock was set back.
     """
 
     def __init__(
@@ -83,6 +90,7 @@ class Outcomes:
             if kind == SESSION:
                 for scheduler in [each for each in self.schedulers if each.address == rest[0]]:
                     scheduler.session, scheduler.received = session, number
+                    scheduler.number_above(*rest[1:])
                     schedulers[session] = scheduler
             elif session not in schedulers:
                 continue
@@ -112,7 +120,7 @@ class Outcomes:
     def snapshot(self) -> Iterator[Record]:
         for scheduler in self.schedulers:
             session = scheduler.session
-            yield SESSION, session, scheduler.received, scheduler.address
+            yield SESSION, session, scheduler.received, scheduler.address, scheduler.reports.last
             yield from (
                 (STARTED, session, number) for number, each in scheduler.open.items() if each.is_started
             )

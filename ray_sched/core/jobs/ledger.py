@@ -14,16 +14,19 @@ One commit is under way at a time, and has all that has changed since the one be
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import keys
+from ray_sched.core.calls.attempts import LONGEST_JOB_PAUSE_S, NO_EXECUTOR_PAUSE_S
 from ray_sched.core.calls.call import DONE, HELD, PAUSE, SENT, Call, Header, header_of
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.table import END, FORGET, FORGOTTEN, HOLD, MARKS, SEND, SHELVE, STORE
+from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Commit, Row, Rows
@@ -67,6 +70,8 @@ class Ledger:
         """The calls whose results or inputs are on their way to the store, and when they ended, in order."""
         self.unconfirmed: set[Call] = set()
         """New calls that are refused if their commit fails."""
+        self.stepped_at = 0.0
+        """When the clock made its latest step, or this process began."""
         self._config = config
         self._table = owner.table
         self._keys = owner.results.keys
@@ -324,9 +329,10 @@ class Ledger:
             self._recall([row], now)
 
     def _has_key(self, row: Row, now: float) -> bool:
-        return bool(row.key_scope) and (
-            not row.ended_at or self.unix_s(now) < row.ended_at + keys.REMEMBERED_S
-        )
+        age_s = self.unix_s(now) - row.ended_at if row.ended_at else 0.0
+        if age_s < -STEP_S:  # the clock was set back after its end
+            age_s = now - self.stepped_at
+        return bool(row.key_scope) and age_s < keys.REMEMBERED_S
 
     def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:
@@ -369,7 +375,8 @@ class Ledger:
             call.value = row.answer or answer_forms.stored_at(header.key_of(row.id))
             call.events = (None, row.ended_at - offset, END, call.detail), now, STORE, call.detail
         else:
-            call.state, call.detail = HELD, (PAUSE, row.due_at - offset, *[row.error] * bool(call.failures))
+            due = min(row.due_at - offset, now + longest_pause_s(header, row.attempts))
+            call.state, call.detail = HELD, (PAUSE, due, *[row.error] * bool(call.failures))
             call.events = None, now, HOLD, call.detail
         self._table.insert(call)
         if self._has_key(row, now) and not self._keys.is_taken(header):
@@ -457,6 +464,13 @@ class Ledger:
         self.gates.clear()
         self._recall(self.rows.unshelved(), now)
         self._load_due(now)
+
+
+def longest_pause_s(header: Header, attempts: int) -> float:
+    """Return how long a call can have to wait for a time. If its row says more, the clock was set back."""
+    if attempts:
+        return LONGEST_JOB_PAUSE_S
+    return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
 
 
 def _last_error(call: Call) -> str:

@@ -2,12 +2,15 @@
 
 - After an outage, the latest missed time makes one job.
 - A time is skipped, and counted, while the job before it is open.
-- A job's id follows from its schedule and its time, so a restart cannot make it twice. The job and the
-  advance of its schedule are in one commit.
+- After a start or a step of the clock, the next time is worked out anew, unless one was missed. The clock may
+  have been ahead, and the rules of the time zone may have changed.
+- A job's id follows from its schedule and its time, so neither a restart nor a clock that is set back
+  makes it twice. The job and the advance of its schedule are in one commit.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from typing import Final
 
@@ -34,6 +37,14 @@ class Schedules:
     def restore(self) -> None:
         self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
 
+    def on_step(self, now: float) -> None:
+        """The clock has made a step, or may have before this process began."""
+        unix_s = self._ledger.unix_s(now)
+        for row in [each for each in self.by_name.values() if not 0 < each.next_at <= unix_s]:
+            with contextlib.suppress(BadMessageError):  # this machine lacks its time zone
+                if (next_at := Cron(row.cron, row.timezone).after(unix_s)) != row.next_at:
+                    self.set(row.name, row._replace(next_at=next_at))
+
     def row_of(self, message: jobs_pb2.Schedule, now: float) -> ScheduleRow:
         """Return the row for a new schedule, or for one that replaces another. Raises RaySchedError."""
         name, cron, timezone = message.name, " ".join(message.cron.split()), message.timezone or "UTC"
@@ -59,7 +70,7 @@ class Schedules:
         if before is None:
             return row
         if (before.cron, before.timezone) == (cron, timezone):  # programs register at each of their starts
-            next_at = before.next_at
+            next_at = min(next_at, before.next_at)
         return ScheduleRow(*row[:6], next_at, *before[7:])
 
     def set(self, name: str, row: ScheduleRow | None) -> None:

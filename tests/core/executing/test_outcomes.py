@@ -254,3 +254,12 @@ def test_the_ingress_learns_the_truth_about_each_run_whatever_is_lost_or_dies(st
     runs = range(1, sent + 1)
     assert values_in(taken, runs) == {run: truth.get(run, MISSED) for run in runs}
     assert not process.outcomes.has_unconfirmed
+
+
+def test_reports_count_on_although_the_clock_was_set_back() -> None:
+    before = Process()
+    before.finish(before.run(1, 1)[0], b"result")
+    before.reports()
+    after = Outcomes("a", [].append, _numbers.__next__, 1, 0.0)
+    after.recover(before.journal, DIED)
+    assert after.schedulers[0].reports.oldest > before.outcomes.schedulers[0].reports.last

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from google.protobuf.message import Message
 
@@ -16,6 +17,7 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.errors import KvsError, RaySchedError
+from ray_sched.ingress import handler
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.serialization.values import failure
@@ -64,9 +66,10 @@ class Head(Ignore):
             commit(changes)
 
         self.files.jobs.commit = checked_commit  # type: ignore[method-assign]
-        self.handler = CallHandler(self._config, me, self.files, me, me, Counts(), random.Random(1), self.now)
+        with mock.patch.object(handler, "time", self):
+            rng = random.Random(1)
+            self.handler = CallHandler(self._config, me, self.files, me, me, Counts(), rng, self.now)
         self.owner, self.calls = self.handler.owner, self.handler.owner.table.calls
-        self.owner.sessions.unix_offset_s = self.unix_s - self.now
         self.handler.learn(Update(1, 0, True, {d.name: d.SerializeToString() for d in DAGS}), self.now)
         self.handler.learn_executors(([], {}), self.now)
         self.settle()
@@ -100,6 +103,12 @@ class Head(Ignore):
 
     # --- time ---
 
+    def time(self) -> float:
+        return self.unix_s
+
+    def monotonic(self) -> float:
+        return self.now
+
     def turn(self) -> None:
         self.handler.flush(self.now)
         while self.handler.due_at() <= self.now and self.handler.jobs.due_at <= self.now:
@@ -121,6 +130,8 @@ class Head(Ignore):
         if self.node:
             self.node.outcomes.tick(self.now)
             self.settle()
+        with mock.patch.object(handler, "time", self):
+            self.handler.read_clock(self.now)
         self.handler.tick(self.now)
         self.settle()
 

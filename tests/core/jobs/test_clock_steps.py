@@ -1,0 +1,92 @@
+"""The clock steps, forwards and backwards. Schedules, delays and lifetimes recover."""
+
+from __future__ import annotations
+
+import pytest
+
+from ray_sched.core.clock import SETTLE_S
+from tests.core.jobs.head import DAY, HOUR, START, Head
+from tests.core.jobs.test_schedules import listed, schedule
+
+YEAR = 365 * DAY
+
+
+def step(head: Head, seconds: float, how: str = "while it runs") -> None:
+    """Set the clock for good."""
+    if how == "while it is down":
+        head.lose_power(seconds)
+    else:
+        head.unix_s += seconds
+        head.later(0)
+        head.later(SETTLE_S)
+
+
+both_ways = pytest.mark.parametrize("how", ["while it runs", "while it is down"])
+
+
+def test_a_clock_that_is_a_year_ahead_for_two_seconds_changes_nothing(head: Head) -> None:
+    schedule(head)
+    head.submit("failed", key="k")
+    head.fail()
+    head.submit("delayed", delay_s=2 * HOUR)
+    head.unix_s += YEAR
+    head.later(1)
+    head.submit("meanwhile", delay_s=HOUR / 2)
+    head.later(1)
+    head.unix_s -= YEAR
+    head.later(1)
+    assert head.states() == {"failed": ("failed", 1), "delayed": ("waiting", 0), "meanwhile": ("waiting", 0)}
+    assert head.submit("again", key="k") == "failed"
+    head.later(HOUR / 2)
+    assert head.finish_all() == ["meanwhile"]
+    head.later(HOUR / 2)
+    assert head.finish_all() == [listed(head)[0].last_job]
+
+
+@both_ways
+def test_a_schedule_goes_on_after_the_clock_was_ahead(head: Head, how: str) -> None:
+    schedule(head)
+    step(head, YEAR, how)
+    head.later(1)
+    assert len(head.finish_all()) == 1
+    step(head, -YEAR, how)
+    assert listed(head)[0].next_at == START + HOUR
+    head.later(HOUR)
+    assert len(head.finish_all()) == 1
+
+
+def test_a_time_that_comes_again_does_not_run_again(head: Head) -> None:
+    schedule(head)
+    head.later(HOUR)
+    head.finish()
+    step(head, -600)
+    head.later(600)
+    assert not head.running
+    head.later(HOUR)
+    assert len(head.finish_all()) == 1
+
+
+@both_ways
+def test_a_clock_that_was_behind_lets_nothing_end_early(head: Head, how: str) -> None:
+    head.submit("failed")
+    head.fail()
+    head.submit("delayed", delay_s=DAY)
+    step(head, -20 * YEAR, how)
+    head.later(60)
+    step(head, 20 * YEAR)
+    assert head.states() == {"failed": ("failed", 1), "delayed": ("waiting", 0)}
+    head.later(DAY - 60)
+    assert head.running == ["delayed"]
+
+
+@pytest.mark.parametrize("seconds", [-HOUR, HOUR])
+def test_a_job_with_a_time_follows_the_clock(head: Head, seconds: float) -> None:
+    head.submit("input")
+    head.submit("shelved", at_unix_s=START + 2 * HOUR)
+    head.submit("in memory", at_unix_s=START + 2 * HOUR, inputs=["input"])
+    head.finish()
+    step(head, seconds)
+    head.later(START + 2 * HOUR - head.unix_s - 1)
+    assert not head.running
+    head.later(1)
+    assert {*head.finish_all()} == {"shelved", "in memory"}
