@@ -20,14 +20,13 @@ from ray_sched.client.future import Future
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
-from ray_sched.client.request_builders import Continuation, check_consistency, check_replicas
+from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
-from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
@@ -381,11 +380,9 @@ class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
             continuation: A DAG that is called with the result.
             timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
         """
-        if not isinstance(args, Mapping):
-            args = {arguments_of(name): args} if args else {}
         return self.calls.call_dag(
             name,
-            args,
+            by_function(name, args),
             continuation,
             output_key=output_key or "",
             consistency=consistency,

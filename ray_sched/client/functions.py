@@ -155,6 +155,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return replace(self._options, executor=None) != DEFAULTS
 
     @property
+    def call_options(self) -> Options:
+        """Not for users."""
+        return self._options
+
+    @property
     def executor(self) -> str | None:
         """The kind of executor that this program has chosen for it."""
         return self._options.executor

@@ -374,10 +374,14 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             try:
                 return super().exception(None if until is None else until - time.monotonic())
             except concurrent.futures.TimeoutError:
-                raise TimedOutError(
-                    f"no result of {self.what} has come within {timeout:.3g} s: wait longer, or see what "
-                    f"happened to it: {self.why}"
-                ) from None
+                raise self.timed_out(timeout) from None
+
+    def timed_out(self, timeout_s: float | None) -> TimedOutError:
+        """Not for users: return the error for a wait that has ended without a result."""
+        return TimedOutError(
+            f"no result of {self.what} has come within {timeout_s:.3g} s: wait longer, or see what "
+            f"happened to it: {self.why}"
+        )
 
     def _received(self) -> bytes | Lattice | Content:
         received: Any = self._result

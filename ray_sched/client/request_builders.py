@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
-from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
+from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.serialization.values import dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -146,6 +146,15 @@ def build_arguments(
     for value in arguments.values[len(args) :]:
         value.whole = True
     return arguments
+
+
+def by_function(
+    dag: str, args: Mapping[str, Sequence[Any]] | Sequence[Any] | None
+) -> Mapping[str, Sequence[Any]]:
+    """Return the arguments of a DAG's functions. A list is for a DAG that was written as a function."""
+    if isinstance(args, Mapping):
+        return args
+    return {arguments_of(dag): args} if args else {}
 
 
 def build_dag_call(

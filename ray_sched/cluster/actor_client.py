@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import ray
 from ray.exceptions import RayTaskError
@@ -19,6 +20,8 @@ from ray_sched.observe.logs import fields
 
 log = logging.getLogger(__name__)
 
+P = ParamSpec("P")
+R = TypeVar("R")
 OnResult = Callable[[Any, BaseException | None], None]
 
 
@@ -120,6 +123,24 @@ class Worker:
 
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
+
+
+class Threads:
+    """Threads for the blocking work of an async actor. Each kind of work has its own, so that slow work
+    delays only its own kind."""
+
+    def __init__(self, name: str, counts: Mapping[str, int]) -> None:
+        self._pools = {
+            kind: ThreadPoolExecutor(count, thread_name_prefix=f"{name}-{kind}")
+            for kind, count in counts.items()
+        }
+
+    async def run(self, kind: str, work: Callable[P, R], /, *args: P.args, **keywords: P.kwargs) -> R:
+        return await asyncio.wrap_future(self._pools[kind].submit(work, *args, **keywords))
+
+    def close(self) -> None:
+        for pool in self._pools.values():
+            pool.shutdown(wait=False, cancel_futures=True)
 
 
 def unwrap_error(role: str, error: Exception) -> RaySchedError:

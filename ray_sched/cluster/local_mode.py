@@ -7,15 +7,19 @@ provides to actors in processes of their own:
 
 - threads for each concurrency group, so that actors which call each other do not block each other;
 - copies of arguments and results, so that no object is shared between actors;
-- errors of constructors, which would abort the process.
+- errors of constructors, which would abort the process;
+- an event loop for async methods.
 """
 
 from __future__ import annotations
 
+import asyncio
+import functools
+import inspect
 import pickle
 import threading
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, Final
@@ -41,7 +45,20 @@ def is_on() -> bool:
 
 def adapted(cls: type[Any], name: str, groups: Mapping[str, int]) -> type[Any]:
     """Return a subclass of an actor's class whose instance `find` returns under `name`."""
-    return type(cls.__name__, (_Adapter, cls), {"_name": name, "_groups": dict(groups)})
+    coroutines = inspect.getmembers(cls, inspect.iscoroutinefunction)
+    members = {each: _blocking(method) for each, method in coroutines}
+    return type(cls.__name__, (_Adapter, cls), {**members, "_name": name, "_groups": dict(groups)})
+
+
+def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that runs an async method to its end."""
+
+    @functools.wraps(method)
+    def run(*args: Any, **keywords: Any) -> Any:
+        with ThreadPoolExecutor(1) as thread:  # the caller's thread may have a running loop
+            return thread.submit(asyncio.run, method(*args, **keywords)).result()
+
+    return run
 
 
 def actor_names() -> list[str]:

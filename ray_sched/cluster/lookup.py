@@ -11,8 +11,7 @@ from ray_sched.errors import NotRunningError
 def get_scheduler(group: str | None = None, address: str | None = None, timeout_s: float = 5.0) -> Any:
     """Return the Scheduler's actor handle. Connect this process to the group's Ray cluster if necessary.
 
-    The handle's methods take and return Python values: `ray.get(handle.call_dag.remote("pipeline", {"incr":
-    [1]}))`.
+    [Its methods](ray.md#methods) take and return Python values: `ray.get(handle.call.remote("square", 3))`.
 
     Args:
         group: name of the group, by default its host address. Not needed if there is only one.
@@ -26,6 +25,7 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
     import ray
 
     from ray_sched.cluster import names
+    from ray_sched.cluster.handle import SchedulerHandle
     from ray_sched.cluster.launch import ray_cluster
 
     if not ray.is_initialized():
@@ -44,4 +44,4 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
                 f"several scheduler groups run in this Ray cluster: name one of {', '.join(groups)}"
             )
         group = groups[0]
-    return names.find(group, names.SCHEDULER)
+    return SchedulerHandle(names.find(group, names.SCHEDULER))

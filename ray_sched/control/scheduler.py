@@ -1,7 +1,11 @@
 """The Scheduler actor, which owns the functions and DAGs of a group.
 
-The Ingress forwards the requests of clients to it (`request_function` etc.). Python programs can also call it
-through its actor handle (`register` etc.). `catalog.py` does the work. It waits in the caller's thread.
+The Ingress forwards the requests of clients to it (`request_function` etc.). `catalog.py` does the work. It
+waits in the caller's thread. Python programs can also call the actor through its handle: see
+`handle_methods.py`.
+
+Those methods make it an async actor. Ray gives each concurrency group an event loop, where methods that are
+not async run one at a time.
 """
 
 from __future__ import annotations
@@ -10,62 +14,50 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import ray
 
-from ray_sched.client.client import Client
-from ray_sched.client.future import Future
-from ray_sched.client.request_builders import DagFunction
-from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster import names
-from ray_sched.cluster.actor_client import ActorClient, Worker
+from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
+from ray_sched.cluster.handle import HandleRequest
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
 from ray_sched.control.catalog import Catalog
+from ray_sched.control.handle_methods import HandleMethods
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
-from ray_sched.errors import BadMessageError, KeyMissingError, NoResourcesError, RaySchedError, failed
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.objects import payload_of
 from ray_sched.observe.metrics import Sample
-from ray_sched.serialization import values
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import OK, Reply, check_name, parse, parse_text, refusal
-from ray_sched.wire.curve import Keys
+from ray_sched.wire.codec import OK, Reply, parse, parse_text, refusal
 
 log = logging.getLogger(__name__)
 
 LOAD_RETRY_S: Final = 1.0
-RESULT_TIMEOUT_S: Final = 60.0
-"""Default time-out of calls through the actor handle."""
+_THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8}
+"""For each kind of request."""
+MAX_HANDLE_CALLS: Final = 1_000_000
+"""Open calls through the actor handle. Further ones wait in Ray."""
 
 
-class RemoteValue:
-    """A serialized value, which becomes the object only in the process of the program that gets it."""
+def _direct(method: str) -> Any:
+    """Return an actor's method for programs that have Ray's own handle, as those of version 0.2 have."""
 
-    def __init__(self, raw: bytes) -> None:
-        self._raw = raw
+    async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
+        return await self._handle.carry_out(HandleRequest(method, args, keywords, {}))
 
-    def __reduce__(self) -> tuple[Callable[[bytes], Any], tuple[bytes]]:
-        return values.loads, (self._raw,)
+    call.__name__ = method
+    return ray.method(concurrency_group="api")(call)
 
 
 class SchedulerActor:
-    CONCURRENCY_GROUPS: Final = {
-        "events": 1,
-        # Requests of each kind have their own threads, so that slow ones delay only their own kind.
-        "functions": 8,
-        "lists": 8,
-        "dags": 32,
-        "deletes": 8,
-        "peers": 8,
-        "api": 64,
-    }
+    CONCURRENCY_GROUPS: Final = {"events": 1, "api": MAX_HANDLE_CALLS, **_THREADS}
 
     def __init__(self, config: Config) -> None:
         prepare_process(config, "scheduler")
@@ -73,12 +65,8 @@ class SchedulerActor:
         self._kvs = KvsClient.of_group(config)
         self._catalog = Catalog(config, self._kvs)
         self._ingress = ActorClient(config.group_name, names.INGRESS)
-        self._client = Client(
-            Connection(config.address, config.host, Keys.of_group(config.security.curve)),
-            self._kvs,
-            timeout_s=config.constants.request_timeout_s,
-        )
-        """For programs that have the actor handle: their requests take the same way as all others."""
+        self._handle = HandleMethods(config, self._kvs)
+        self._requests = Threads("scheduler", _THREADS)
         self._worker = Worker("scheduler-clean-up")
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="scheduler", daemon=True)
@@ -108,25 +96,26 @@ class SchedulerActor:
         self._metrics.stop()
         self._thread.join(self._config.threads_stop_timeout_s)
         self._worker.close()
-        self._client.close()
+        self._requests.close()
+        self._handle.close()
 
     # --- requests from clients, forwarded by the Ingress ---
 
     @ray.method(concurrency_group="functions")
-    def request_function(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return self._handle_request(port, body, deadline, request)
+    async def request_function(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("functions", self._handle_request, port, body, deadline, request)
 
     @ray.method(concurrency_group="lists")
-    def request_list(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return self._handle_request(port, body, deadline, request)
+    async def request_list(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("lists", self._handle_request, port, body, deadline, request)
 
     @ray.method(concurrency_group="dags")
-    def request_dag(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return self._handle_request(port, body, deadline, request)
+    async def request_dag(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("dags", self._handle_request, port, body, deadline, request)
 
     @ray.method(concurrency_group="deletes")
-    def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return self._handle_request(port, body, deadline, request)
+    async def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("deletes", self._handle_request, port, body, deadline, request)
 
     def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
         """`request` is the request's id. After `deadline` (seconds of the monotonic clock) the Ingress has
@@ -166,69 +155,18 @@ class SchedulerActor:
     # --- for Python programs that have the actor handle ---
 
     @ray.method(concurrency_group="api")
-    def register(self, function: Any, name: str) -> str:
-        """Return the name. Otherwise this is `Client.register`."""
-        self._client.register(function, name)
-        return name
+    async def serve(self, body: bytes, *resolved: Any) -> Any:
+        """Carry out a packed `HandleRequest`. `resolved` are the values of its `ObjectRef`s."""
+        return await self._handle.carry_out(HandleRequest.unpacked(body, resolved))
 
-    @ray.method(concurrency_group="api")
-    def register_dag(
-        self,
-        name: str,
-        functions: Sequence[str | DagFunction],
-        connections: Sequence[tuple[str, str]] = (),
-        colocated: Sequence[str] = (),
-        num_replicas: int = 0,
-        timeout_s: float = 0.0,
-        replace: bool = False,
-    ) -> str:
-        """Return the name. Otherwise this is `Client.register_dag`, with `timeout_s` for `wait_s`."""
-        self._client.register_dag(
-            name,
-            functions,
-            connections,
-            colocated=colocated,
-            wait_s=timeout_s,
-            replace=replace,
-            num_replicas=num_replicas,
-        )
-        return name
-
-    @ray.method(concurrency_group="api")
-    def call(self, name: str, *args: Any, timeout_s: float | None = None) -> RemoteValue:
-        """Call a function, and return its result. Raises the same errors as the client."""
-        return _wait_for(
-            self._client.calls.call_function(name, args, timeout_s=self._config.constants.request_timeout_s),
-            timeout_s,
-        )
-
-    @ray.method(concurrency_group="api")
-    def call_dag(
-        self, name: str, args: Mapping[str, Sequence[Any]] | None = None, *, timeout_s: float | None = None
-    ) -> RemoteValue:
-        """Call a DAG with a list of arguments for each function, and return its result."""
-        return _wait_for(self._client.call_dag(name, args), timeout_s)
-
-    @ray.method(concurrency_group="api")
-    def delete_dag(self, name: str) -> None:
-        self._client.delete_dag(name)
-
-    @ray.method(concurrency_group="api")
-    def list(self, prefix: str = "") -> list[str]:
-        return self._client.list(prefix)
-
-    @ray.method(concurrency_group="api")
-    def get(self, key: str) -> RemoteValue:
-        """Raises KeyMissingError, BadMessageError, KvsError, TimedOutError."""
-        check_name("a key", key)
-        lattice = self._kvs.get(key)
-        if lattice is None:
-            raise KeyMissingError(f"the key-value store has no key {key!r}")
-        return RemoteValue(payload_of(lattice))
-
-    @ray.method(concurrency_group="api")
-    def put(self, key: str, value: Any) -> None:
-        self._client.put(key, value)
+    register = _direct("register")
+    register_dag = _direct("register_dag")
+    call = _direct("call")
+    call_dag = _direct("call_dag")
+    delete_dag = _direct("delete_dag")
+    list = _direct("list")
+    get = _direct("get")
+    put = _direct("put")
 
     # --- for the other actors ---
 
@@ -248,8 +186,8 @@ class SchedulerActor:
         return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
 
     @ray.method(concurrency_group="peers")
-    def learn_dags(self, candidates: Sequence[str]) -> None:
-        self._catalog.learn_dags(candidates)
+    async def learn_dags(self, candidates: Sequence[str]) -> None:
+        await self._requests.run("peers", self._catalog.learn_dags, candidates)
 
     # --- status ---
 
@@ -275,11 +213,3 @@ class SchedulerActor:
 
     def samples(self) -> Sequence[Sample]:
         return [*self._catalog.samples()]
-
-
-def _wait_for(future: Future[Any], timeout_s: float | None) -> RemoteValue:
-    raw = future.raw(RESULT_TIMEOUT_S if timeout_s is None else timeout_s)
-    error = values.error_in(parse(cb.Value, raw))
-    if error is not None:
-        raise failed(future.what, error, future.why)
-    return RemoteValue(raw)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, suppress
@@ -19,10 +18,11 @@ from typing import Any, Final, TypeVar
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.calls.sending import Calls
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
-from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -30,7 +30,6 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
-from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.serialization.values import error_in
@@ -40,7 +39,6 @@ from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.curve import Keys
 
-MAX_FUNCTIONS: Final = 10_000
 _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
 
@@ -198,8 +196,7 @@ class HttpCalls:
         self._kvs = KvsClient.of_group(config)
         self._calls = Calls(self._connection, self._kvs)
         self._calls.batches.is_for_server = True
-        self._changes = ChangeCounters(config.kvs_host)
-        self._options: dict[str, tuple[object, Options]] = {}
+        self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self.jobs = JobRequests(self._connection, _REQUEST_S)
         """Not for the thread of the event loop: its methods wait."""
 
@@ -208,17 +205,8 @@ class HttpCalls:
         return self._kvs
 
     async def options_of(self, function: str) -> Options:
-        """Return the options that a function was declared with. They are read again if the store counts a
-        change, or else each second. Raises KvsError, TimedOutError."""
-        key = OF_FUNCTIONS + function
-        version, known = self._changes.count(key) or int(time.monotonic()), self._options.get(function)
-        if known is None or known[0] != version:
-            stored = await asyncio.wrap_future(self._kvs.get_future(key))
-            if len(self._options) >= MAX_FUNCTIONS:
-                self._options.clear()
-            options = DEFAULTS if stored is None else Options.of_function(payload_of(stored))
-            known = self._options[function] = version, DEFAULTS if options == DEFAULTS else options
-        return known[1]
+        """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
+        return await self._declared.of(function)
 
     def receiving(self) -> AbstractContextManager[None]:
         """As `Connection.received_by`."""

@@ -56,6 +56,13 @@ def test_functions_return_values_and_errors(scheduler: Any, client: Client) -> N
         get(scheduler.call.remote("inverse", 0))
 
 
+def test_the_handle_takes_keywords_options_and_object_refs(scheduler: Any) -> None:
+    get(scheduler.register.remote(lambda _, *, of: sum(of), "total"))
+    assert get(scheduler.call.options(retries=1).remote("total", of=[ray.put(1), 2])) == 3
+    with pytest.raises(TypeError, match="not iterable"):
+        get(scheduler.call.remote("total", of=None))
+
+
 def test_a_dag_is_created_called_and_deleted(group: Group, scheduler: Any, client: Client) -> None:
     def pins() -> list[str]:
         executors = group.status(timeout_s=WAIT_S)["policy"]["executors"]

@@ -25,13 +25,14 @@ MAY_UNPICKLE = {
     "serialization/own_modules.py": "only keeps cloudpickle's list of modules",
     "blobs/shared_files.py": "holds their large values",
     "cluster/launch/supervisor.py": "reads its configuration from the process that started it",
+    "cluster/handle.py": "reads only the arguments of actor calls, which Ray itself unpickles",
     "cluster/local_mode.py": "copies arguments within one process, only in Ray's local mode",
     "journal/record_file.py": "reads its own file (mode 0600) with marshal: only plain tuples",
     "journal/journal_file.py": "writes such a file",
 }
 PICKLERS = r"_?c?pickle|cloudpickle|dill|marshal|shelve|joblib|jsonpickle"
 READERS = r"loads\w*|unpickling|from_value|object_in|Unpickler|find_class|eval|exec"
-ALLOWED = {("control/scheduler.py", "values.loads")}
+ALLOWED = {("control/handle_methods.py", "values.loads")}
 """It names the function that the reader of a `RemoteValue` calls."""
 
 

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import importlib
 import os
+import sys
 import time
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import ray
 
 import ray_sched
 from ray_sched import DagFunction
+from ray_sched.client.client import Client
+from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
+from ray_sched.serialization import own_modules
+from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -120,3 +129,208 @@ def test_replicas_are_pinned_on_different_executors(group: Group, scheduler: Any
     with pytest.raises(ray_sched.NoResourcesError):
         ray.get(scheduler.register_dag.remote("handle_too_many", ["handle_many"], num_replicas=4))
     ray.get(scheduler.delete_dag.remote("handle_replicas"))
+
+
+def get(ref: Any) -> Any:
+    return ray.get(ref, timeout=WAIT_S)
+
+
+def test_waiting_calls_take_no_threads(group: Group, scheduler: Any, client: Client, tmp_path: Path) -> None:
+    def wait(_: Any, number: int) -> int:
+        while not (tmp_path / "go").exists():
+            time.sleep(0.05)
+        return number
+
+    get(scheduler.register.remote(wait, "handle_gate"))
+    process = psutil.Process(get(scheduler.status.remote())["pid"])
+    before = process.num_threads()
+    call = scheduler.call.options(lock="handle_gate", detached=True)
+    calls = [call.remote("handle_gate", number) for number in range(200)]
+    try:
+        eventually(lambda: len(client.jobs(function="handle_gate")) == 200, "all calls have arrived")
+        get(scheduler.put.remote("handle_meanwhile", 1))
+        assert process.num_threads() < before + 20
+        assert not ray.wait(calls, timeout=0)[0]
+    finally:
+        (tmp_path / "go").touch()
+    assert get(calls) == list(range(200))
+
+
+def test_an_error_keeps_its_class_and_its_traceback(scheduler: Any) -> None:
+    def look_up(_: Any, key: str) -> int:
+        return {"a": 1}[key]
+
+    get(scheduler.register.remote(look_up, "handle_look_up"))
+    with pytest.raises(KeyError, match=r"(?s)in look_up.*KeyError: 'b'") as raised:
+        get(scheduler.call.remote("handle_look_up", "b"))
+    assert isinstance(raised.value, ray_sched.ExecutionError)
+    assert raised.value.cause.args == ("b",)  # type: ignore[attr-defined]
+
+
+def test_keyword_arguments_reach_the_function(scheduler: Any) -> None:
+    get(scheduler.register.remote(lambda _, x=0, **keywords: (x, keywords), "handle_words"))
+    assert get(scheduler.call.remote("handle_words", 1, name="n", retries=2, timeout_s=WAIT_S)) == (
+        1,
+        {"name": "n", "retries": 2},
+    )
+    call = scheduler.call.options(timeout_s=WAIT_S)
+    assert get(call.remote("handle_words", x=2, timeout_s=3)) == (2, {"timeout_s": 3})
+    assert get(scheduler.call.remote(name="handle_words")) == (0, {})
+
+
+def fail_at_first(path: Path) -> str:
+    if not path.exists():
+        path.touch()
+        raise OSError("the first attempt")
+    return "the second attempt"
+
+
+def test_options_hold_for_functions_and_dags(scheduler: Any, tmp_path: Path) -> None:
+    get(scheduler.register.remote(lambda _, path: fail_at_first(path), "handle_flaky"))
+    get(scheduler.register_dag.remote("handle_flaky_dag", ["handle_flaky"]))
+    call = scheduler.call.options(retries=1, name="Ray's own option")
+    assert get(call.remote("handle_flaky", tmp_path / "a")) == "the second attempt"
+    call = scheduler.call_dag.options(retries=1)
+    assert get(call.remote("handle_flaky_dag", {"handle_flaky": [tmp_path / "b"]})) == "the second attempt"
+    get(scheduler.delete_dag.remote("handle_flaky_dag"))
+    with pytest.raises(ray_sched.BadMessageError, match="retries = -1"):
+        get(scheduler.call.options(retries=-1).remote("handle_flaky", tmp_path / "c"))
+    with pytest.raises(TypeError, match="retrys"):
+        scheduler.call.options(retrys=1).remote("handle_flaky", tmp_path / "c")
+
+
+def test_the_options_of_the_decorator_hold(scheduler: Any, client: Client, tmp_path: Path) -> None:
+    get(scheduler.register.remote(ray_sched.function(fail_at_first, retries=1), "handle_declared"))
+    assert get(scheduler.call.remote("handle_declared", path=tmp_path / "a")) == "the second attempt"
+    with pytest.raises(OSError, match="the first attempt"):
+        get(scheduler.call.options(retries=0).remote("handle_declared", tmp_path / "b"))
+
+    get(scheduler.register.remote(lambda _, path: fail_at_first(path), "handle_declared"))
+    with pytest.raises(OSError, match="the first attempt"):
+        get(scheduler.call.remote("handle_declared", tmp_path / "c"))
+
+    ray_sched.function(fail_at_first, name="handle_of_another", retries=1).of_client(client)
+    assert get(scheduler.call.remote("handle_of_another", tmp_path / "d")) == "the second attempt"
+
+
+def test_a_declared_function_keeps_its_batches(scheduler: Any) -> None:
+    doubled = ray_sched.function(lambda numbers: [2 * each for each in numbers], batch_size=4)
+    get(scheduler.register.remote(doubled, "handle_batch"))
+    assert get([scheduler.call.remote("handle_batch", number) for number in range(3)]) == [0, 2, 4]
+
+
+def test_jobs_are_made_found_and_cancelled(scheduler: Any) -> None:
+    get(scheduler.register.remote(lambda _, x, *, by: x + by, "handle_job"))
+    id = get(scheduler.enqueue.remote("handle_job", 1, by=2))
+    assert get(scheduler.future.remote(id)) == 3
+
+    later = scheduler.enqueue.options(delay_s=3600).remote("handle_job", 1, by=2)
+    with pytest.raises(ray_sched.TimedOutError):
+        get(scheduler.future.remote(later, timeout_s=0.1))
+    result = scheduler.future.remote(later)
+    assert get(scheduler.cancel.remote(later)) is True
+    with pytest.raises(ray_sched.CallCancelledError):
+        get(result)
+    assert [job.state for job in get(scheduler.jobs.remote(function="handle_job"))] == ["done", "cancelled"]
+    with pytest.raises(ray_sched.FunctionNotFoundError):
+        get(scheduler.enqueue.remote("handle_no_job"))
+
+
+def test_ray_cancels_a_call_that_waits(scheduler: Any, client: Client) -> None:
+    def states() -> list[str]:
+        return [job.state for job in client.jobs(function="handle_never")]
+
+    get(scheduler.register.remote(lambda _: 1, "handle_never"))
+    call = scheduler.call.options(delay_s=3600).remote("handle_never")
+    eventually(lambda: states() == ["waiting"], "the call waits")
+    ray.cancel(call)
+    eventually(lambda: states() == ["cancelled"], "the call is cancelled")
+
+
+def test_a_limit_holds(scheduler: Any, tmp_path: Path) -> None:
+    def alone(_: Any) -> None:
+        (tmp_path / "running").touch(exist_ok=False)
+        time.sleep(0.1)
+        (tmp_path / "running").unlink()
+
+    get(scheduler.register.remote(alone, "handle_alone"))
+    call = scheduler.call.options(limit="handle_limit")
+    with pytest.raises(ray_sched.NoSuchLimitError):
+        get(call.remote("handle_alone"))
+    get(scheduler.limit.remote("handle_limit", concurrency=1))
+    assert get([call.remote("handle_alone") for _ in range(6)]) == [None] * 6
+
+
+def test_object_refs_are_resolved_at_any_depth(scheduler: Any) -> None:
+    get(scheduler.register.remote(lambda _, x: x, "handle_same"))
+    get(scheduler.register_dag.remote("handle_same_dag", ["handle_same"]))
+    one, two = ray.put(1), scheduler.call.remote("handle_same", 2)
+    assert get(scheduler.call.remote("handle_same", two)) == 2
+    assert get(scheduler.call.remote("handle_same", x=[one, {"a": (two, one)}])) == [1, {"a": (2, 1)}]
+    assert get(scheduler.call_dag.remote("handle_same_dag", {"handle_same": [two]})) == 2
+    get(scheduler.delete_dag.remote("handle_same_dag"))
+    get(scheduler.put.remote("handle_refs", [one]))
+    assert get(scheduler.get.remote("handle_refs")) == [1]
+    with pytest.raises(ray_sched.KeyMissingError):
+        get(scheduler.call.remote("handle_same", [scheduler.get.remote("handle_nothing")]))
+
+
+SHOP = """
+import threading
+from dataclasses import dataclass
+
+LOCK = threading.Lock()
+
+class SoldOut(Exception):
+    pass
+
+@dataclass
+class Order:
+    count: int
+
+def double(library, order):
+    with LOCK:
+        if not order.count:
+            raise SoldOut("no more")
+        return Order(2 * order.count)
+"""
+
+
+@pytest.fixture(params=[0, 20_000], ids=["small", "large"])
+def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A module that only this process can import. Large source files travel in a message of their own."""
+    name = f"handle_shop_{request.param}"
+    (tmp_path / f"{name}.py").write_text(f"{SHOP}# {os.urandom(request.param).hex()}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module(name)
+    del sys.modules[name]
+    own_modules.forget([name])
+
+
+def test_the_programs_own_module_travels(scheduler: Any, shop: Any) -> None:
+    get(scheduler.register.remote(shop.double, "handle_double"))
+    assert get(scheduler.call.remote("handle_double", shop.Order(2))) == shop.Order(4)
+    with pytest.raises(shop.SoldOut, match="no more"):
+        get(scheduler.call.remote("handle_double", shop.Order(0)))
+    get(scheduler.put.remote("handle_order", shop.Order(3)))
+    assert get(scheduler.get.remote("handle_order")) == shop.Order(3)
+
+
+def test_a_function_that_is_none_is_refused_by_the_result(scheduler: Any) -> None:
+    refused = scheduler.register.remote(3, "handle_three")
+    with pytest.raises(ray_sched.BadMessageError, match="cannot be called"):
+        get(refused)
+
+
+def test_the_handle_serves_as_rays_own(group: Group, scheduler: Any) -> None:
+    own = names.find(group.name, names.SCHEDULER)
+    assert isinstance(scheduler, ray.actor.ActorHandle)
+    assert scheduler == own
+    get(own.register.remote(lambda _, x: -x, "handle_negate"))
+    assert get(own.call.remote("handle_negate", 1, timeout_s=WAIT_S)) == -1
+
+    @ray.remote(num_cpus=0)
+    def task(handle: Any) -> Any:
+        return ray.get(handle.call.remote("handle_negate", x=2))
+
+    assert get(task.remote(scheduler)) == -2

@@ -1,0 +1,234 @@
+"""The Scheduler's methods for programs that have its actor handle: a thin shell around a client.
+
+Rules of this file:
+1. The client's requests take the same way as those of all other clients.
+2. The methods share an event loop. What blocks runs in a thread, but a call waits for its result without one.
+3. Results and errors of functions become objects only in the program that gets them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import textwrap
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from ray_sched.client.calls.declared_options import DeclaredOptions
+from ray_sched.client.client import Client
+from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.future import Future
+from ray_sched.client.jobs import Job
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS
+from ray_sched.client.request_builders import DagFunction, by_function
+from ray_sched.client.transport.connection import Connection
+from ray_sched.cluster.actor_client import Threads
+from ray_sched.cluster.handle import OPTIONS, HandleRequest, Upload
+from ray_sched.config import Config
+from ray_sched.errors import ExecutionError, KeyMissingError, RaySchedError, RefusedError, failed
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime.remote_errors import error_of
+from ray_sched.serialization import values
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import check_name, parse
+from ray_sched.wire.curve import Keys
+
+_THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
+"""One thread sends all calls, so they keep their order. DAGs may wait long for executors."""
+
+
+class RemoteValue:
+    """A serialized value, which becomes the object only in the process of the program that gets it."""
+
+    def __init__(self, raw: bytes) -> None:
+        self._raw = raw
+
+    def __reduce__(self) -> tuple[Callable[[bytes], Any], tuple[bytes]]:
+        return values.loads, (self._raw,)
+
+
+class CallFailed(ExecutionError):
+    """A call's error, which gets the class of the function's error in the program that gets it.
+
+    Ray shows the text of this object there.
+    """
+
+    def __init__(self, value: cb.Value, refused: RefusedError, future: Future[Any]) -> None:
+        traceback = textwrap.indent(value.error.traceback, "  ")  # or Ray replaces its first line
+        super().__init__(f"{failed(future.what, refused, future.why)}\n{traceback}".rstrip())
+        self._parts = value.SerializeToString(), refused, future.what, future.why
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _error_in_caller, self._parts
+
+
+def _error_in_caller(raw: bytes, refused: RefusedError, what: str, why: str) -> BaseException:
+    return error_of(parse(cb.Value, raw), refused, what, why)
+
+
+class HandleMethods:
+    """`docs/ray.md` describes the methods. Those for calls get their options as the first argument."""
+
+    def __init__(self, config: Config, kvs: KvsClient) -> None:
+        self._client = Client(
+            Connection(config.address, config.host, Keys.of_group(config.security.curve)),
+            kvs,
+            timeout_s=config.constants.request_timeout_s,
+        )
+        self._client.is_durable = bool(config.kvs.path)
+        self._declared = DeclaredOptions(kvs, config.kvs_host)
+        self._threads = Threads("handle", _THREADS)
+
+    def close(self) -> None:
+        self._threads.close()
+        self._client.close()
+
+    async def carry_out(self, request: HandleRequest) -> Any:
+        options = [dict(request.options)] if request.method in OPTIONS else []
+        return await getattr(self, request.method)(*options, *request.args, **request.keywords)
+
+    async def refuse(self, error: RaySchedError) -> None:
+        raise error
+
+    # --- functions and DAGs ---
+
+    async def register(self, function: Any, name: str) -> str:
+        """Register a function or an `Upload`, and return the name."""
+        await self._threads.run("others", self._register, function, name)
+        self._declared.forget(name)
+        return name
+
+    def _register(self, function: Any, name: str) -> None:
+        upload = function if isinstance(function, Upload) else Upload.of(function, name)
+
+        def send() -> None:
+            for message in upload.messages:
+                self._client.register_message(parse(cb.Function, message))
+            if upload.options or self._client.kvs.existing([OF_FUNCTIONS + name]):
+                self._client.kvs.put_bytes(OF_FUNCTIONS + name, upload.options)
+
+        send()
+        self._client.calls.renewals.by_name[name] = send
+
+    async def register_dag(
+        self,
+        name: str,
+        functions: Sequence[str | DagFunction],
+        connections: Sequence[tuple[str, str]] = (),
+        colocated: Sequence[str] = (),
+        num_replicas: int = 0,
+        timeout_s: float = 0.0,
+        replace: bool = False,
+    ) -> str:
+        """Return the name. Otherwise this is `Client.register_dag`, with `timeout_s` for `wait_s`."""
+        await self._threads.run(
+            "dags",
+            self._client.register_dag,
+            name,
+            functions,
+            connections,
+            colocated=colocated,
+            wait_s=timeout_s,
+            replace=replace,
+            num_replicas=num_replicas,
+        )
+        return name
+
+    async def delete_dag(self, name: str) -> None:
+        await self._threads.run("dags", self._client.delete_dag, name)
+
+    async def list(self, prefix: str = "") -> builtins.list[str]:
+        return await self._threads.run("others", self._client.list, prefix)
+
+    # --- calls ---
+
+    async def call(self, options: dict[str, Any], /, *args: Any, **keywords: Any) -> RemoteValue:
+        """Call the function whose name is the first argument, and return its result."""
+        timeout_s = (options if "timeout_s" in options else keywords).pop("timeout_s", None)
+        name, *arguments = args or [keywords.pop("name", None)]
+        function = await self._function(name, options)
+        return await self._own_result(partial(function, *arguments, **keywords), timeout_s)
+
+    async def call_dag(
+        self, options: Any, /, name: str, args: Any = None, *, timeout_s: float | None = None
+    ) -> RemoteValue:
+        """Call a DAG with arguments as for `Client.call_dag`, and return its result."""
+        timeout_s = options.pop("timeout_s", timeout_s)
+        send = partial(
+            self._client.calls.call_dag,
+            name,
+            by_function(name, args),
+            options=DEFAULTS.changed(options) if options else DEFAULTS,
+            timeout_s=self._client.timeout_or_default(None),
+        )
+        return await self._own_result(send, timeout_s)
+
+    async def enqueue(self, options: dict[str, Any], name: str, /, *args: Any, **keywords: Any) -> str:
+        """Make a job, and return its id."""
+        function = await self._function(name, options)
+        job = await self._threads.run("others", partial(function.enqueue, *args, **keywords))
+        return job.id
+
+    async def _function(self, name: str, changes: Any) -> RemoteFunction[..., Any]:
+        options = await self._declared.of(check_name("a function", name))
+        return RemoteFunction(self._client, name, options=options.changed(changes) if changes else options)
+
+    async def _own_result(self, send: Callable[[], Future[Any]], timeout_s: float | None) -> RemoteValue:
+        """Make a call, and return its result. `ray.cancel` cancels the call if no executor has it yet."""
+        sending = asyncio.ensure_future(self._threads.run("calls", send))
+        try:
+            return await self._result(await asyncio.shield(sending), timeout_s)
+        except asyncio.CancelledError:
+            with contextlib.suppress(RaySchedError):
+                await self._threads.run("others", (await sending).cancel)
+            raise
+
+    async def _result(self, future: Future[Any], timeout_s: float | None) -> RemoteValue:
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake(_: object) -> None:
+            with contextlib.suppress(RuntimeError):  # in Ray's local mode, the loop ends with the time-out
+                loop.call_soon_threadsafe(ended.set)
+
+        future.add_done_callback(wake)
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(ended.wait(), timeout_s)
+        if not future.has_ended():
+            raise future.timed_out(timeout_s)
+        if (raw := future.at_hand) is None:  # it is large, or the call has ended without a value
+            raw = await self._threads.run("others", future.raw)
+        value = parse(cb.Value, raw)
+        if (refused := values.error_in(value)) is not None:
+            raise CallFailed(value, refused, future)
+        return RemoteValue(raw)
+
+    # --- jobs and limits ---
+
+    async def future(self, id_or_key: str, *, timeout_s: float | None = None) -> RemoteValue:
+        """Return the result of an earlier call."""
+        future = await self._threads.run("others", self._client.future, id_or_key)
+        return await self._result(future, timeout_s)
+
+    async def cancel(self, id: str, *, force: bool = True) -> bool:
+        return await self._threads.run("others", self._client.cancel, id, force=force)
+
+    async def jobs(self, **filters: Any) -> builtins.list[Job]:
+        return await self._threads.run("others", self._client.jobs, **filters)
+
+    async def limit(self, name: str, *, concurrency: int | None = None, rate: str | None = None) -> None:
+        await self._threads.run("others", self._client.limit, name, concurrency=concurrency, rate=rate)
+
+    # --- stored values ---
+
+    async def get(self, key: str) -> RemoteValue:
+        """Raises KeyMissingError, BadMessageError, KvsError, TimedOutError."""
+        lattice = await self._threads.run("others", self._client.kvs.get, check_name("a key", key))
+        if lattice is None:
+            raise KeyMissingError(f"the key-value store has no key {key!r}")
+        return RemoteValue(payload_of(lattice))
+
+    async def put(self, key: str, value: Any) -> None:
+        await self._threads.run("others", self._client.put, key, value)
