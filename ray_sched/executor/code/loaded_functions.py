@@ -40,7 +40,10 @@ from ray_sched.wire.codec import parse
 
 PREFIX: Final = "funcs/"
 UNPINNED_LIMIT: Final = 100
-"""Functions without a pin that are kept. The least recently called one is removed first."""
+"""Functions without a pin that are kept at first. The least recently called one is removed first. Many are
+called only once, and each may hold on to memory."""
+MAX_UNPINNED: Final = 10_000
+"""Up to this number, each removed function that is needed again makes room for one more."""
 UNPINNED_BYTES: Final = 1 << 28
 """The same for their size. The latest one is always kept."""
 IDLE_RUN_S: Final = 10.0
@@ -98,6 +101,8 @@ class Functions:
         self._unpinned_limit = unpinned_limit
         self._pinned: dict[str, _Loaded] = {}
         self._others: OrderedDict[str, _Loaded] = OrderedDict()
+        self._removed: OrderedDict[str, None] = OrderedDict()
+        """The latest functions for which there was no room."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
         self.loading_since: float | None = None
@@ -132,8 +137,7 @@ class Functions:
             if name in self._pinned:
                 self._pinned[name] = loaded
             else:
-                self._others[name] = loaded
-                self._remove_oldest()
+                self._keep(name, loaded)
             if loaded.run not in self._used_s:
                 self._remove_earlier_runs(loaded)
         elif name in self._others:
@@ -160,11 +164,19 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_original
 
-    def _remove_oldest(self) -> None:
+    def _keep(self, name: str, new: _Loaded) -> None:
+        """Keep a function without a pin, and remove those for which there is no more room."""
+        if name in self._removed:
+            del self._removed[name]
+            self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
+        self._others[name] = new
         size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
-            _, oldest = self._others.popitem(last=False)
+            removed, oldest = self._others.popitem(last=False)
             size -= len(oldest.body) + oldest.data_bytes
+            self._removed[removed] = None
+            if len(self._removed) > MAX_UNPINNED:
+                self._removed.popitem(last=False)
 
     def _remove_earlier_runs(self, new: _Loaded) -> None:
         """Free what earlier runs from the same folder have loaded, such as a model in a cache."""

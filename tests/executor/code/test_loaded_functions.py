@@ -23,6 +23,7 @@ from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.run.running import RunningFunctions
+from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -44,6 +45,29 @@ def test_the_least_recently_called_function_without_a_pin_is_removed(bench: Benc
     assert functions.names() == ["a", "b", "d"]
     functions.unpin("a")
     assert functions.names() == ["b", "d"]
+
+
+def test_many_functions_that_are_in_use_stay_loaded() -> None:
+    reads: list[str] = []
+
+    def read(key: str) -> LWW:
+        reads.append(key)
+        return LWW(1, loaded_body(0))
+
+    functions, in_use = Functions(read, None), [f"f{number}" for number in range(500)]
+    for name in 2 * in_use:
+        functions.get(name)
+    reads.clear()
+    for name in 3 * in_use:
+        functions.get(name)
+    assert not reads
+
+
+def test_functions_that_are_called_once_do_not_pile_up() -> None:
+    functions = Functions(lambda key: LWW(1, loaded_body(0)), None)
+    for number in range(500):
+        functions.get(f"f{number}")
+    assert len(functions.names()) == loaded_functions.UNPINNED_LIMIT
 
 
 def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
