@@ -144,7 +144,9 @@ class Progress:
         self._url = ""
 
     def show(self, event: Mapping[str, Any]) -> None:
-        if "part" in event:
+        if "part" in event and event["facts"].get("is_late"):
+            click.echo(f"  {event['part']:<20} still starts; calls run without it. See: ray-sched status")
+        elif "part" in event:
             facts = {key: value for key, value in event["facts"].items() if value not in ("", None)}
             self._url = facts.pop("url", self._url)
             shown = "  ".join(f"{key} {facts[key]}" for key in facts if key not in ("role", "pid"))

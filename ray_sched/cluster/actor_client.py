@@ -151,6 +151,11 @@ def unwrap_error(role: str, error: Exception) -> RaySchedError:
         if isinstance(cause, RaySchedError):
             return cause
         return RaySchedError(f"{role} failed: {type(cause).__name__}: {cause}")
+    if isinstance(error, ray.exceptions.ActorUnschedulableError):
+        return NotRunningError(
+            f"{role} cannot run, because its Ray node is gone or lacks the resources: see `ray status`. If "
+            "the autoscaler has removed the node, start the group on the head, with its address as --host"
+        )
     # If an actor's constructor fails, Ray gives only text, with the constructor's error in the last line.
     kind, _, message = str(error).strip().rpartition("\n")[2].partition(": ")
     own = getattr(errors, kind.rpartition(".")[2], None)

@@ -2,7 +2,8 @@
 
 Rules of this file:
 1. Each process takes about a second to start, so many are created at once. Then `ready()` is called in order.
-   If somebody waits for the first call, the actors that it does not need start afterwards.
+   If somebody waits for the first call, the actors that it does not need start afterwards. The group then
+   runs calls already, so it goes on if one of them is late.
 2. A start that fails stops what it created, and nothing else.
 3. Every wait has a time limit.
 """
@@ -19,14 +20,14 @@ from functools import partial
 from typing import Any, Final
 
 import ray
-from ray.exceptions import GetTimeoutError, RayActorError, RayTaskError
+from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_sched.cluster import local_mode, names, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
-from ray_sched.cluster.ray_nodes import gpus_of_each, living_nodes
+from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
 from ray_sched.wire.kinds import GPU
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 
 OnReady = Callable[[str, dict[str, Any], float], None]
 """Called for each actor that is ready: its role, the result of `ready()`, seconds since the group's start."""
+LATE: Final = "is_late"
+"""The only fact about an actor that still starts when the time is over, and that calls do not need."""
 
 
 _EXECUTORS: Final = "executors"
@@ -114,8 +117,8 @@ class Group:
             for stage in (first, [role for role in actors if role not in first]):
                 for role in stage:
                     group.handles[role] = actors[role]()
-                awaited = [role for role in stage if stage is first or not names.is_executor(role)]
-                for role, facts in group._await_ready(awaited, deadline, config.start_timeout_s):
+                await_stage = group._await_ready if stage is first else group._await_others
+                for role, facts in await_stage(stage, deadline, config.start_timeout_s):
                     runs_calls |= names.is_executor(role)
                     if on_ready:
                         on_ready(role, facts, time.monotonic() - began)
@@ -182,7 +185,7 @@ class Group:
             except GetTimeoutError:
                 yield None
                 continue
-            except (RayTaskError, RayActorError) as error:  # the next Ingress has to be asked, too
+            except RayError as error:  # the next Ingress has to be asked, too
                 log.info("the Ingress did not say how many calls run: %s", error)
             if running == 0:
                 return
@@ -231,6 +234,19 @@ class Group:
             ready, _ = ray.wait(list(executors), timeout=max(0.0, deadline - time.monotonic()))
             first = ready[0] if ready else next(iter(executors))
             yield executors[first], _get(executors[first], first, deadline, timeout_s)
+
+    def _await_others(
+        self, roles: Sequence[str], deadline: float, timeout_s: float
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """As `_await_ready`, for actors that calls do not need. On a busy machine, they have to share the
+        cores with calls and with all executors that start, and some have a low priority."""
+        answers = {role: self.handles[role].ready.remote() for role in roles if not names.is_executor(role)}
+        for role, answer in answers.items():
+            if ray.wait([answer], timeout=max(0.0, deadline - time.monotonic()))[0]:
+                yield role, _get(role, answer, deadline, timeout_s)
+            else:
+                log.warning("%s still starts after start_timeout_s = %g s", role, timeout_s)
+                yield role, {LATE: True}
 
     def _await_report(self, config: Config, kind: str, deadline: float) -> None:
         """Wait until the Policy knows an executor of this kind: a call that comes earlier would be
@@ -297,20 +313,15 @@ def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args
 
 
 def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return Ray's options for the actors on the group's host, and those for its GPU executors.
-
-    The host is the node that has the group's address, else this one, since loopback has many addresses.
-    """
+    """Return Ray's options for the actors on the group's host, and those for its GPU executors."""
     if local_mode.is_on():
         return {}, {}
-    nodes = {node["NodeID"]: node for node in living_nodes()}
-    here = ray.get_runtime_context().get_node_id()
-    host = next((name for name, node in nodes.items() if node["NodeManagerAddress"] == config.host), here)
-    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(host, soft=False)}
+    node = host_node(living_nodes(), config.host, ray.get_runtime_context().get_node_id())
+    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)}
     count = config.executor.gpu_count
     if not count:
         return options, options
-    gpus, wanted = int(nodes[host]["Resources"].get("GPU", 0)), config.kinds[GPU].num_gpus
+    gpus, wanted = int(node["Resources"].get("GPU", 0)), config.kinds[GPU].num_gpus
     share = gpus_of_each(wanted, count, gpus)
     if share < wanted:
         log.warning("executor.gpu_count is %d, but Ray knows %d GPUs here: each gets %g", count, gpus, share)
@@ -326,7 +337,7 @@ def _results(pending: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
             results[role] = ray.get(ref, timeout=0)
         except GetTimeoutError:
             results[role] = {"error": "not answering"}
-        except (RayTaskError, RayActorError) as error:
+        except RayError as error:
             results[role] = {"error": str(unwrap_error(role, error))}
     return results
 
@@ -336,7 +347,7 @@ def _get(role: str, ref: Any, deadline: float, timeout_s: float) -> Any:
         return ray.get(ref, timeout=max(0.0, deadline - time.monotonic()))
     except GetTimeoutError:
         raise TimedOutError(f"{role} did not become ready within start_timeout_s = {timeout_s:g} s") from None
-    except (RayTaskError, RayActorError) as error:
+    except RayError as error:
         raise unwrap_error(role, error) from error
 
 

@@ -3,16 +3,34 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, Final
 
 import ray
 
 from ray_sched.cluster import ray_internals
 from ray_sched.config import KindConfig
 
+_HEAD: Final = "node:__internal_head__"
+"""The resource that only the head has."""
+
 
 def living_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
+
+
+def host_node(nodes: Sequence[dict[str, Any]], host: str, here: str) -> dict[str, Any]:
+    """Return the node for a group at the address `host`. `here` is the id of this process's node.
+
+    The group's machine is the one with that address, else this one, since loopback has many addresses. If it
+    has several nodes, the head comes first: Ray's autoscaler may remove any other.
+    """
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
+    machine = host if host in addresses.values() else addresses[here]
+    return max(
+        (node for node in nodes if node["NodeManagerAddress"] == machine),
+        key=lambda node: (_HEAD in node["Resources"], node["NodeID"] == here),
+    )
 
 
 def gpus_of_each(wanted: float, executors: int, gpus: int) -> float:

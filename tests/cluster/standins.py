@@ -41,6 +41,12 @@ class Stats(StandIn):
     role = names.STATS
 
 
+class SlowStats(Stats):
+    def ready(self) -> dict[str, Any]:
+        time.sleep(600)
+        return {}
+
+
 class Gossip(StandIn):
     role = names.GOSSIP
 

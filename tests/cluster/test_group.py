@@ -9,10 +9,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import ray
 
 from ray_sched.cluster import group, names
 from ray_sched.cluster.group import Group
-from ray_sched.cluster.ray_nodes import gpus_of_each
+from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
 from tests.cluster import standins
@@ -130,6 +131,68 @@ def test_a_start_that_takes_too_long_fails_and_leaves_nothing(config: Config) ->
     config = config.replace(start_timeout_s=1.0)
     with pytest.raises(TimedOutError, match=r"\w+ did not become ready within start_timeout_s = 1 s"):
         Group.start(config, parts=standins.parts(standins.SlowPolicy))
+    assert config.host not in names.roles_by_group()
+
+
+def test_a_group_that_runs_calls_outlasts_the_slow_start_of_another_actor(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    passed_s = [0.0]
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + passed_s[0], sleep=time.sleep)
+    monkeypatch.setattr(group, "time", clock)
+    facts: dict[str, object] = {}
+    started = Group.start(
+        config,
+        lambda role, given, seconds: facts.update({role: given}),
+        parts=standins.parts(standins.StandIn, standins.SlowStats, standins.Policy),
+        on_usable=lambda: passed_s.insert(0, config.start_timeout_s),
+    )
+    try:
+        assert facts["stats"] == {group.LATE: True}
+        assert sorted(names.roles_by_group()[config.host]) == ["kvs", "policy", "stats"]
+    finally:
+        started.stop(timeout_s=10)
+
+
+def node(id: str, address: str, *, is_head: bool = False) -> dict[str, object]:
+    resources = {"node:__internal_head__": 1.0} if is_head else {}
+    return {"NodeID": id, "NodeManagerAddress": address, "Resources": resources}
+
+
+@pytest.mark.parametrize(
+    ("host", "here", "chosen"),
+    [
+        ("10.0.0.1", "first", "head"),
+        ("10.0.0.1", "far", "head"),
+        ("127.0.0.2", "first", "head"),
+        ("10.0.0.2", "head", "far"),
+        ("10.0.0.2", "also far", "also far"),
+        ("127.0.0.2", "also far", "also far"),
+    ],
+)
+def test_of_the_nodes_on_its_machine_a_group_takes_the_head(host: str, here: str, chosen: str) -> None:
+    nodes = [
+        node("first", "10.0.0.1"),
+        node("head", "10.0.0.1", is_head=True),
+        node("far", "10.0.0.2"),
+        node("also far", "10.0.0.2"),
+    ]
+    assert host_node(nodes, host, here)["NodeID"] == chosen
+
+
+def test_rays_head_is_recognized() -> None:
+    (head,) = living_nodes()
+    address = head["NodeManagerAddress"]
+    assert host_node([node("worker", address), head], address, "worker") is head
+
+
+def test_a_start_on_a_node_that_is_gone_says_what_to_do(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes = [*living_nodes(), node(ray.NodeID.from_random().hex(), config.host)]
+    monkeypatch.setattr(group, "living_nodes", lambda: nodes)
+    with pytest.raises(NotRunningError, match=r"kvs cannot run.*start the group on the head"):
+        Group.start(config, parts=standins.parts(standins.StandIn, standins.Policy))
     assert config.host not in names.roles_by_group()
 
 
