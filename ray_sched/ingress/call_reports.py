@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import itertools
 import time
 from collections import Counter, defaultdict
@@ -84,14 +83,14 @@ class CallReport(NamedTuple):
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
     """Return what `ray-sched status` shows of calls."""
-    waiting, held, sent = owner.dispatcher.waiting, _held(owner), [*_sent(owner)]
-    calls, paused = [*waiting], [call for call in held if _is_pause(call.detail)]
+    waiting, held, sent = owner.dispatcher.waiting, owner.table.held, [*_sent(owner)]
+    oldest_at = waiting.oldest_at
     return {
         "waiting_calls": waiting.count,
-        "oldest_waiting_s": round(now - min((call.came_at for call in calls), default=now), 3),
-        "held_calls": len(held),
+        "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
+        "held_calls": len(held.calls),
         "sent_calls": len(sent),
-        "retrying_calls": len(paused),
+        "retrying_calls": len(held.retrying),
         "retries": [
             {
                 "id": call.id,
@@ -99,7 +98,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
                 "attempts": call.failures,
                 "next_attempt_in_s": round(max(0.0, call.detail[1] - now), 3),
             }
-            for call in heapq.nsmallest(MAX_RETRIES_SHOWN, paused, key=lambda call: call.came_at)
+            for call in itertools.islice(held.retrying, MAX_RETRIES_SHOWN)
         ],
         "results": [
             {"machine": ip or "store", "results": count, "bytes": size}
@@ -108,12 +107,10 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
         "limits": [_limit(limit, now) for _, limit in sorted(owner.rules.limits.items())],
         "locks": [
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
-            for name, lock in heapq.nlargest(
-                MAX_LOCKS_SHOWN, owner.rules.locks.items(), key=lambda each: len(each[1].calls)
-            )
+            for name, lock in owner.rules.longest_locks(MAX_LOCKS_SHOWN).items()
         ],
         "calls_by_function": owner.counts.by_function(waiting),
-        "waiting_by_program": dict(Counter(program_of(call.id) for call in (*calls, *held))),
+        "waiting_by_program": dict(Counter(waiting.by_program) + Counter(held.by_program)),
         "running_by_program": dict(Counter(program_of(call.id) for call in sent)),
     }
 
@@ -138,7 +135,8 @@ def recent_calls(owner: CallOwner, most: int, now: float) -> list[CallReport]:
     found = [
         *(call for calls in (*latest, _sent(owner)) for call in itertools.islice(calls, most)),
         *itertools.islice(owner.dispatcher.waiting, MAX_WAITING_SHOWN),
-        *_held(owner, MAX_WAITING_SHOWN),
+        *itertools.islice(table.held.retrying, MAX_WAITING_SHOWN),
+        *itertools.islice(table.held.calls, MAX_WAITING_SHOWN),
     ]
     steps = defaultdict[str, list[Call]](list)
     for step in (call for call in found if call.header.is_step):
@@ -176,7 +174,10 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
     elif owner.state_of(call) == SENT:
         state, error = RUNNING, ""
     else:
-        state, error = WAITING, next((detail[2] for _, _, detail in history if _is_pause(detail)), "")
+        state, error = (
+            WAITING,
+            next((detail[2] for _, _, detail in history if events.is_retrying(detail)), ""),
+        )
     begins = [at for each in steps for at in _begins(each)]
     if call.failures or (state != WAITING and not begins):
         begins += _begins(call)
@@ -211,10 +212,6 @@ def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
     return f"the result of call {named}{more}" if open else "a large input that is copied to the store"
 
 
-def _is_pause(detail: Any) -> bool:
-    return type(detail) is tuple and detail[0] == PAUSE and len(detail) > 2
-
-
 def _begins(call: Call) -> Iterator[float]:
     """Yield when a call's attempts began. A run that was returned is none."""
     following = ""
@@ -235,18 +232,6 @@ def _has_begun(call: Call) -> bool:
 
 def _sent(owner: CallOwner) -> Iterator[Call]:
     return (call for session in owner.sessions.by_address.values() for call in session.calls.values())
-
-
-def _held(owner: CallOwner, most: int | None = None) -> list[Call]:
-    """Return the calls that wait for their next attempt, for their arguments, their inputs, their locks or
-    their limits."""
-    timers = itertools.islice(owner.timers, most)
-    timed = [call for due, _, call in timers if call.state == HELD and call.detail[1:2] == (due,)]
-    return [
-        *timed,
-        *itertools.islice(owner.inputs.waiting, most),
-        *itertools.islice(owner.rules.waiting, most),
-    ]
 
 
 def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:

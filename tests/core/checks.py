@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
+from ray_sched.core.calls import call as states
 from ray_sched.core.calls.call import QUEUED, SENT
 from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.table import is_retrying
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
 from ray_sched.core.placement.cached_keys import CachedKeys
@@ -39,6 +44,12 @@ def check_calls(owner: CallOwner) -> None:
     assert {*queued} == {*waiting}
     assert len(queued) == waiting.count == sum(waiting.number.values())
     assert waiting.bytes == sum(len(call.arguments) for call in queued)
+    assert waiting.by_program == Counter(program_of(call.id) for call in queued)
+    assert waiting.oldest_at == min((call.came_at for call in queued), default=None)
+    held = {call for call in calls if call.state == states.HELD and call.detail[0] != states.STEPS}
+    assert held == {*owner.table.held.calls}
+    assert owner.table.held.by_program == Counter(program_of(call.id) for call in held)
+    assert {*owner.table.held.retrying} == {call for call in held if is_retrying(call.detail)}
     in_sessions = [call for session in owner.sessions.by_address.values() for call in session.calls.values()]
     assert {*in_sessions} == {call for call in calls if call.state == SENT and call.detail[1]}
     assert all(call.holds >= 0 for call in calls)

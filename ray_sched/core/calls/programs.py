@@ -12,9 +12,11 @@ but not detached ones. A program that is only silent keeps its calls, because it
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
-from collections.abc import Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
+
+from ray_sched.core.calls.call import Call
 
 ID_LENGTH: Final = 16
 DETACHED: Final = "x"
@@ -46,6 +48,21 @@ def detached(id: str) -> str:
     They count as those of another program, which never reports.
     """
     return id[: ID_LENGTH - 1] + DETACHED + id[ID_LENGTH:]
+
+
+class CountsByProgram(dict[str, int]):
+    """Numbers of calls. A program without calls has no entry."""
+
+    def add(self, calls: Sequence[Call], sign: int) -> None:
+        """Count calls, or take them off with a `sign` of -1."""
+        ids = [call.id for call in calls]
+        first = program_of(min(ids))
+        is_one_program = len(ids) == 1 or (first and first == program_of(max(ids)))
+        for program, number in (
+            [(first, len(ids))] if is_one_program else Counter(map(program_of, ids)).items()
+        ):
+            if after := self.pop(program, 0) + sign * number:
+                self[program] = after
 
 
 class Program(NamedTuple):

@@ -12,30 +12,74 @@ the oldest (`dispatch.py`). Calls with large inputs wait in a further queue for 
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId
+from ray_sched.core.calls.programs import CountsByProgram
+from ray_sched.core.sorted_items import SortedItems
 
 LOW_PRIORITY_TURN: Final = 8
 MAX_TAKEN_BYTES: Final = 1 << 20
 """Calls with so many bytes are not joined by a further one."""
+MAX_SEARCHED: Final = 16
+"""`first_of` looks at so many of the highest priorities, and at the default one."""
 
 Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
 """The calls by client, and by function or DAG. The first entry is next."""
 
 
+class _Priorities(dict[int, Turns]):
+    """The calls of one depth, by priority. The priorities are ranked only while there are several."""
+
+    def __init__(self) -> None:
+        self.ranks: dict[int, tuple[float, int, int]] = {}
+        """For each priority: when its next call came, a serial number, and the priority."""
+        self._by_age = SortedItems[tuple[float, int, int]]()
+        self._negated = SortedItems[int]()
+        self._serial = 0
+
+    def descending(self) -> Iterator[int]:
+        return (-each for each in self._negated) if self.ranks else iter(self)
+
+    def oldest_besides(self, highest: int) -> int:
+        """Return the lower priority whose next call is the oldest."""
+        return next(priority for _, _, priority in self._by_age if priority != highest)
+
+    def on_changed(self, priority: int) -> None:
+        """Rank a priority whose calls have changed."""
+        if len(self) == 1:
+            self.ranks, self._by_age, self._negated = {}, SortedItems(), SortedItems()
+            return
+        for each in [priority] if self.ranks else self:
+            self._rank(each)
+
+    def _rank(self, priority: int) -> None:
+        if (before := self.ranks.pop(priority, None)) is None:
+            self._negated.add(-priority)
+            serial = self._serial = self._serial + 1
+        else:
+            self._by_age.remove(before)
+            serial = before[1]
+        if priority in self:
+            rank = self.ranks[priority] = _first_in(self[priority]).came_at, serial, priority
+            self._by_age.add(rank)
+        else:
+            self._negated.remove(-priority)
+
+
 class CallQueue:
     """The waiting calls that the same executors can run.
 
-    A call that was removed may stay in its deque, but not as the first one.
+    A call that was removed may stay in its deque, but not as the first or the last one.
     """
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self._calls: dict[int, dict[int, Turns]] = {}
-        """By depth and priority."""
+        self._calls: dict[int, _Priorities] = {}
+        """By depth."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
         self.count = self._taken = 0
@@ -50,9 +94,10 @@ class CallQueue:
     def add(self, calls: Sequence[Call], first: bool) -> None:
         header = calls[0].header
         self.deepest = max(self.deepest, header.depth)
-        turns = self._calls.setdefault(header.depth, {}).get(header.priority)
-        if turns is None:
-            turns = self._calls[header.depth][header.priority] = OrderedDict()
+        if (priorities := self._calls.get(header.depth)) is None:
+            priorities = self._calls[header.depth] = _Priorities()
+        if (turns := priorities.get(header.priority)) is None:
+            turns = priorities[header.priority] = OrderedDict()
         if (functions := turns.get(calls[0].turn)) is None:
             functions = turns[calls[0].turn] = OrderedDict()
         if (others := functions.get(header.name)) is None:
@@ -64,18 +109,18 @@ class CallQueue:
         for call in calls:
             call.queue = self
         self.count += len(calls)
+        if len(priorities) > 1:
+            priorities.on_changed(header.priority)
 
     def first(self) -> Call:
         """Return the call whose turn it is. Raises KeyError if the queue is empty."""
         priorities = self._calls[self.deepest]
         if len(priorities) == 1:
             return _first_in(*priorities.values())
-        highest = max(priorities)
+        highest = next(priorities.descending())
         if (self._taken + 1) % LOW_PRIORITY_TURN:
             return _first_in(priorities[highest])
-        return min(
-            (_first_in(turns) for p, turns in priorities.items() if p != highest), key=lambda c: c.came_at
-        )
+        return _first_in(priorities[priorities.oldest_besides(highest)])
 
     def first_of(self, is_wanted: Callable[[Call], bool]) -> Call | None:
         """Return the first wanted one among the next calls of the clients."""
@@ -83,8 +128,9 @@ class CallQueue:
             return None
         if is_wanted(call := self.first()):
             return call
-        for _, turns in sorted(self._calls[self.deepest].items(), reverse=True):
-            for functions in turns.values():
+        priorities = self._calls[self.deepest]
+        for priority in dict.fromkeys([*islice(priorities.descending(), MAX_SEARCHED), 0]):
+            for functions in priorities[priority].values() if priority in priorities else ():
                 if is_wanted(call := next(iter(functions.values()))[0]):
                     return call
         return None
@@ -111,6 +157,8 @@ class CallQueue:
                 following.queue = None
                 taken.append(following)
                 size += len(following.arguments) + following.input_bytes
+        while calls and not calls[-1].queue:
+            calls.pop()
         self._taken += is_turn
         self.count -= len(taken)
         if not calls:
@@ -126,6 +174,8 @@ class CallQueue:
             if not priorities:
                 del self._calls[header.depth]
                 self.deepest = max(self._calls, default=-1)
+        if priorities.ranks:
+            priorities.on_changed(header.priority)
         return taken
 
 
@@ -198,10 +248,19 @@ class WaitingCalls:
         """The same by `is_dag`, name and kind."""
         self.bytes = 0
         """Of their arguments."""
+        self.by_program = CountsByProgram()
+        self._by_arrival: dict[float, int] = {}
+        """How many of them came at each time."""
+        self._arrivals = SortedItems[float]()
 
     def __iter__(self) -> Iterator[Call]:
         for queue in self.queues:
             yield from queue
+
+    @property
+    def oldest_at(self) -> float | None:
+        """When the oldest call came."""
+        return next(iter(self._arrivals), None)
 
     @property
     def queues(self) -> list[CallQueue]:
@@ -231,6 +290,8 @@ class WaitingCalls:
         header, added = calls[0].header, sign * len(calls)
         self.count += added
         self.bytes += sign * sum([len(call.arguments) for call in calls])
+        self.by_program.add(calls, sign)
+        self._count_arrivals(calls, sign)
         key = header.is_dag, header.name, queue.kind
         if number := self.number.pop(key, 0) + added:
             self.number[key] = number
@@ -239,3 +300,15 @@ class WaitingCalls:
                 self.by_function[queue.key] = queue
             else:
                 del self.by_function[queue.key]
+
+    def _count_arrivals(self, calls: Sequence[Call], sign: int) -> None:
+        times = [call.came_at for call in calls]
+        is_one_batch = times.count(times[0]) == len(times)
+        for at, number in [(times[0], len(times))] if is_one_batch else Counter(times).items():
+            before = self._by_arrival.pop(at, 0)
+            if not before:
+                self._arrivals.add(at)
+            if after := before + sign * number:
+                self._by_arrival[at] = after
+            else:
+                self._arrivals.remove(at)

@@ -12,7 +12,19 @@ from itertools import groupby, islice, repeat
 from operator import attrgetter
 from typing import Any, Final
 
-from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT, Call, CallerId, Header, header_of
+from ray_sched.core.calls.call import (
+    DONE,
+    HELD,
+    PAUSE,
+    QUEUED,
+    SENT,
+    STEPS,
+    Call,
+    CallerId,
+    Header,
+    header_of,
+)
+from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.calls_pb2 import Outcome
 
@@ -42,6 +54,7 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     SHELVE: {HELD: FORGOTTEN},  # a job that is not nearly due: its row is enough
 }
 """By event: the states in which it may happen, and the state that follows."""
+_HOLDING: Final = frozenset(event for event, states in TRANSITIONS.items() if HELD in states.values())
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
 WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
@@ -50,16 +63,52 @@ stored."""
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
 ITEM, READ = "item", "read"
+DROP: Final = "drop"
 """The other kinds of records."""
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
 Record = tuple[Any, ...]
 
 
+def is_retrying(detail: Any) -> bool:
+    """Return whether a call's `detail` is that of a pause after a failed attempt."""
+    return type(detail) is tuple and detail[0] == PAUSE and len(detail) > 2
+
+
+class HeldCalls:
+    """An index of the HELD calls, without the DAGs whose steps run. The earliest comes first."""
+
+    def __init__(self) -> None:
+        self.calls: dict[Call, None] = {}
+        self.retrying: dict[Call, None] = {}
+        """Those that wait for their next attempt."""
+        self.by_program = CountsByProgram()
+
+    def update(self, call: Call) -> None:
+        """Follow a call to its present state."""
+        if call.state != HELD or call.detail[0] == STEPS:
+            self.discard(call)
+            return
+        if call not in self.calls:
+            self.calls[call] = None
+            self.by_program.add([call], 1)
+        if is_retrying(call.detail):
+            self.retrying[call] = None
+        else:
+            self.retrying.pop(call, None)
+
+    def discard(self, call: Call) -> None:
+        if call in self.calls:
+            del self.calls[call]
+            self.retrying.pop(call, None)
+            self.by_program.add([call], -1)
+
+
 class CallTable:
     def __init__(self, remembered: int) -> None:
         self.calls: dict[str, Call] = {}
         """By id, the oldest first."""
+        self.held = HeldCalls()
         self.records: list[Record] = []
         """What the journal does not have yet. It has to be written before any effect of these changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
@@ -89,7 +138,14 @@ class CallTable:
     def insert(self, call: Call) -> None:
         """Add a call in any state. Its id must not be in the table."""
         self.calls[call.id] = call
+        self.held.update(call)
         self.records.append((RESTORE, [call.id], 0.0, call.header.raw, [_fields_of(call)]))
+
+    def drop(self, id: str) -> None:
+        """Remove a call in any state, if it is there, while the table is restored. This makes no record."""
+        if (call := self.calls.pop(id, None)) is not None:
+            self.held.discard(call)
+            self.unread.pop(call, None)
 
     def set_inputs(self, calls: Sequence[Call], inputs: list[tuple[str, ...]], now: float) -> None:
         for call, ids in zip(calls, inputs, strict=True):
@@ -149,6 +205,9 @@ class CallTable:
             if event == END and calls and not calls[0].header.is_step:
                 self.ended += len(calls)
                 self.latest_ended.extend(calls)
+        if event in _HOLDING or (self.held.calls and HELD in following):
+            for call in calls:
+                self.held.update(call)
         if followed and (ruled := [call for call in followed if call.header.is_ruled]):
             self.on_ruled(ruled, now)
 
@@ -163,13 +222,22 @@ class CallTable:
 
     def snapshot(self) -> Iterator[Record]:
         """Yield records that take the place of all earlier ones."""
-        for header, group in groupby(self.calls.values(), attrgetter("header")):
-            while calls := [*islice(group, SNAPSHOT_CALLS)]:
-                yield RESTORE, [call.id for call in calls], 0.0, header.raw, [*map(_fields_of, calls)]
-        if calls := [call for call in self.calls.values() if call.inputs]:
-            yield NEEDS, [call.id for call in calls], 0.0, None, [call.inputs for call in calls]
-        for call, items in self.unread.items():
-            yield from ((ITEM, [call.id], 0.0, number, progress) for number, progress in items.items())
+        return self._states_of([*self.calls.values()])
+
+    def snapshot_of(self, ids: Sequence[str]) -> Iterator[Record]:
+        """Yield records that take the place of all earlier ones of some calls, which may have left."""
+        if gone := [id for id in ids if id not in self.calls]:
+            yield DROP, gone, 0.0, None, None
+        yield from self._states_of([self.calls[id] for id in ids if id in self.calls])
+
+    def _states_of(self, calls: list[Call]) -> Iterator[Record]:
+        for header, group in groupby(calls, attrgetter("header")):
+            while some := [*islice(group, SNAPSHOT_CALLS)]:
+                yield RESTORE, [call.id for call in some], 0.0, header.raw, [*map(_fields_of, some)]
+        if some := [call for call in calls if call.inputs]:
+            yield NEEDS, [call.id for call in some], 0.0, None, [call.inputs for call in some]
+        for call in filter(self.unread.__contains__, calls):
+            yield from ((ITEM, [call.id], 0.0, *item) for item in self.unread[call].items())
 
     def restore(self, records: Iterable[Record]) -> None:
         """Repeat the records of an earlier process."""
@@ -185,14 +253,23 @@ class CallTable:
             elif event == READ:
                 self.drop_items(self.calls[ids[0]], detail, at)
             elif event == RESTORE:
-                header = header_of(detail)
-                for id, (arguments, came_at, *fields, latest) in zip(ids, values, strict=True):
-                    call = self.calls[id] = Call(id, header, arguments, came_at)
-                    call.state, call.detail, call.value, call.failures, call.marks = fields
-                    call.events = latest and (None, *latest)
+                self._restore_calls(header_of(detail), ids, values)
+            elif event == DROP:
+                for id in ids:
+                    self.drop(id)
             else:
                 self.transition([self.calls[id] for id in ids], event, at, detail, values)
             self.records.clear()
+
+    def _restore_calls(self, header: Header, ids: list[str], states: list[Record]) -> None:
+        for id, (arguments, came_at, *fields, latest) in zip(ids, states, strict=True):
+            if (earlier := self.calls.get(id)) is not None:  # the call keeps its position
+                self.held.discard(earlier)
+                self.unread.pop(earlier, None)
+            call = self.calls[id] = Call(id, header, arguments, came_at)
+            call.state, call.detail, call.value, call.failures, call.marks = fields
+            call.events = latest and (None, *latest)
+            self.held.update(call)
 
 
 def _fields_of(c: Call) -> Record:

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, RULES, SENT, STEPS, Call, CallerId
 from ray_sched.core.calls.table import HOLD, REMAKE, RETRY, CallTable
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.sorted_items import SortedItems
 from ray_sched.errors import BadMessageError, NoSuchLimitError
 
 MAX_LIMITS: Final = 100_000
@@ -110,6 +111,8 @@ class Rules:
         self.bytes = 0
         self.new_starts: list[Start] = []
         """For the disk. Whoever writes them empties the list."""
+        self._crowded = SortedItems[tuple[int, str]]()
+        """The locks that have several calls: their negated number, and the name."""
         self._table = table
         self._deepen = deepen
         self._due_locks: dict[str, None] = {}
@@ -177,6 +180,7 @@ class Rules:
             self._check_inputs(call, lock.calls if lock else (), inputs_of)
         lock = lock or self.locks.setdefault(name, Lock())
         lock.calls[call] = depth
+        self._on_resized(name, len(lock.calls) - 1, len(lock.calls))
         if call.events and call.events[2] == REMAKE:  # later calls of the lock may need its result
             lock.calls.move_to_end(call, last=False)
         if depth:
@@ -332,10 +336,17 @@ class Rules:
     def _leave(self, call: Call, lock: Lock) -> None:
         if (depth := lock.calls.pop(call)) and lock.depths:
             lock.depths -= Counter({depth: 1})
+        self._on_resized(call.header.lock, len(lock.calls) + 1, len(lock.calls))
         if lock.calls:
             self._due_locks[call.header.lock] = None
         else:
             del self.locks[call.header.lock]
+
+    def _on_resized(self, lock: str, before: int, after: int) -> None:
+        if before > 1:
+            self._crowded.remove((-before, lock))
+        if after > 1:
+            self._crowded.add((-after, lock))
 
     # --- after a restart ---
 
@@ -354,7 +365,7 @@ class Rules:
         for start in sorted(known.values(), key=lambda start: start.at):
             if (limit := self.limits.get(start.limit)) is not None and limit.settings.rate:
                 limit.starts.append(min(start.at, now))
-        self.locks.clear()
+        self.locks, self._crowded = {}, SortedItems()
         for call in sorted(
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
         ):
@@ -368,6 +379,12 @@ class Rules:
         self._due_locks.update(dict.fromkeys(self.locks))
 
     # --- for others ---
+
+    def longest_locks(self, most: int) -> dict[str, Lock]:
+        """Return the locks with the most calls, by name."""
+        crowded = (name for _, name in itertools.islice(self._crowded, most))
+        names = dict.fromkeys([*crowded, *itertools.islice(self.locks, most)])
+        return {name: self.locks[name] for name in itertools.islice(names, most)}
 
     def executor_of(self, call: Call) -> Address | None:
         """Return the executor that has run the last call of this one's lock."""

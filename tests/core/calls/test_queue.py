@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import MAX_TAKEN_BYTES, WaitingCalls
 from tests.core.group import header
+from tests.core.work import steps_of
 
 
 class Waiting(WaitingCalls):
@@ -100,3 +102,40 @@ def test_a_removed_call_is_not_taken(waiting: Waiting, removed: str, most: int) 
     others = [id for id in "123" if id != removed]
     assert (waiting.count, waiting.bytes, [call.id for call in waiting]) == (2, 2, others)
     assert " ".join(waiting.batches(most)).split() == others
+
+
+def test_a_priority_for_each_call_costs_the_same_in_a_long_queue() -> None:
+    def steps_for_each(number: int) -> float:
+        waiting = Waiting()
+        for priority in range(number):
+            waiting.put(f"{priority}", priority=priority)
+
+        def take_all() -> None:
+            while waiting.count:
+                assert waiting.queue.first_of(lambda call: False) is None
+                waiting.take(waiting.queue, waiting.queue.first(), 1)
+
+        return steps_of(take_all) / number
+
+    assert steps_for_each(2000) < 1.2 * steps_for_each(200)
+
+
+def test_the_order_of_many_priorities_follows_the_rule_while_calls_come_and_go(waiting: Waiting) -> None:
+    rng, turns = random.Random(1), 0
+    for number in range(3000):
+        waiting.put(f"{number}", priority=rng.randrange(-20, 20))
+        if rng.random() < 0.2:
+            waiting.remove(rng.choice([*waiting]))
+        while waiting.count and rng.random() < 0.42:
+            turns += 1
+            highest = max(call.header.priority for call in waiting)
+            first = [call for call in waiting if call.header.priority == highest]
+            lower = [call for call in waiting if call.header.priority < highest]
+            expected = min(lower if lower and turns % 8 == 0 else first, key=lambda call: call.came_at)
+            assert waiting.take(waiting.queue, waiting.queue.first(), 1) == [expected]
+
+
+def test_a_call_without_a_priority_is_found_behind_many_priorities(waiting: Waiting) -> None:
+    for priority in range(100):
+        waiting.put(f"{priority}", priority=priority)
+    assert waiting.queue.first_of(lambda call: call.id == "0") is waiting.calls["0"]

@@ -11,10 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import DONE, HELD, QUEUED, SENT
+from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, SENT
 from ray_sched.core.calls.table import FORGOTTEN, SNAPSHOT_CALLS, TRANSITIONS, CallTable
 from tests.core.group import header
 
+DETAIL = (PAUSE, 9.0)
 WAYS = {QUEUED: [], HELD: [events.HOLD], SENT: [events.SEND], DONE: [events.END]}
 LEGAL = {
     QUEUED: {"send": SENT, "hand over": SENT, "expand": HELD, "hold": HELD, "end": DONE},
@@ -58,13 +59,13 @@ def test_only_legal_events_change_a_call(state: str) -> None:
         table = CallTable(10)
         calls = table.add(header(), ["1"], [b""], 1.0)
         for earlier in WAYS[state]:
-            table.transition(calls, earlier, 2.0)
+            table.transition(calls, earlier, 2.0, DETAIL)
         records = len(table.records)
         if event in LEGAL[state]:
-            table.transition(calls, event, 3.0)
+            table.transition(calls, event, 3.0, DETAIL)
         else:
             with pytest.raises(KeyError):
-                table.transition(calls, event, 3.0)
+                table.transition(calls, event, 3.0, DETAIL)
         assert calls[0].state == LEGAL[state].get(event, state)
         assert len(table.records) - records == (event in LEGAL[state])
 
@@ -81,7 +82,7 @@ def test_a_call_keeps_its_arguments_while_it_may_run_again() -> None:
     table = CallTable(10)
     (call,) = calls = table.add(header(), ["1"], [b"given"], 1.0)
     for at, event in enumerate(("send", "return", "send", "retry", "release", "send")):
-        table.transition(calls, event, at)
+        table.transition(calls, event, at, DETAIL)
     assert (call.arguments, call.failures, call.sent_at()) == (b"given", 1, 5)
     table.transition(calls, events.END, 6.0, values=[b"result"])
     assert (call.arguments, call.answer) == (b"", b"result")
