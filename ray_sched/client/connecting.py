@@ -73,7 +73,7 @@ def connect(
     if home is not None and host is None:
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
-    host = host or os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
+    host = host or default_host()
     found = find_ports(host)
     client = _connected(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
@@ -82,6 +82,11 @@ def connect(
         client = _connected(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     client.calls.shows_prints = prints
     return client
+
+
+def default_host() -> str:
+    """Return the host to which a program connects if it names none."""
+    return os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
 
 
 def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float) -> Client:

@@ -18,6 +18,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import DagFunction, build_dag_call
 from ray_sched.client.session import RENEW_S, Session
+from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Snapshot
 from ray_sched.code.function_code import build_function
 from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of
@@ -196,13 +197,14 @@ class RemoteDag(Generic[P, R]):
             raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
         self._client.warn_unless_durable(stacklevel=3)
         values, began = self._values(args, keywords), time.monotonic()
-        self._registration.register()
-        try:
+        with unless_down(self._client._host):
+            self._registration.register()
+            try:
+                return self._call(values, self._options.of_job, enqueues=True)
+            except NoSuchDagError:  # the group was started anew
+                self._client.calls.renewals.begin(began)
+            self._registration.register()
             return self._call(values, self._options.of_job, enqueues=True)
-        except NoSuchDagError:  # the group was started anew
-            self._client.calls.renewals.begin(began)
-        self._registration.register()
-        return self._call(values, self._options.of_job, enqueues=True)
 
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]

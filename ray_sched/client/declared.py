@@ -26,12 +26,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
-from ray_sched.client.connecting import CONNECT_S, connect, reconnect
+from ray_sched.client.connecting import CONNECT_S, connect, default_host, reconnect
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, open_sessions
+from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.function_maker import (
     AnyResult,
     BatchDecorator,
@@ -269,7 +270,7 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time():
+            with _one_at_a_time(), unless_down(client._host):
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind(client)
                 if is_first and self.name is not None and nesting.home is None:
@@ -394,9 +395,11 @@ def _connect(host: str) -> Client:
     for other in reversed(open_sessions(host)):
         if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
             # The program may close its client at any time. Only a group from `start` ends with it.
-            client: Any = connect_again() if other.group is None else other
+            with unless_down(other._host):
+                client: Any = connect_again() if other.group is None else other
             return client  # type: ignore[no-any-return]
-    return connect()
+    with unless_down(default_host()):
+        return connect()
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import build_arguments, check_consistency
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
+from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
@@ -237,17 +238,18 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        name = remote._registered()
-        return client.calls.call_function(
-            name,
-            args,
-            keywords,
-            options=remote._with_fingerprint(remote._options.of_job),
-            consistency=remote._consistency,
-            timeout_s=client.timeout_or_default(None),
-            in_position=in_position,
-            enqueues=True,
-        )
+        with unless_down(client._host):
+            name = remote._registered()
+            return client.calls.call_function(
+                name,
+                args,
+                keywords,
+                options=remote._with_fingerprint(remote._options.of_job),
+                consistency=remote._consistency,
+                timeout_s=client.timeout_or_default(None),
+                in_position=in_position,
+                enqueues=True,
+            )
 
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]

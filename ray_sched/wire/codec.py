@@ -35,6 +35,8 @@ MAX_UNREAD_BYTES: Final = 1 << 22
 ACCEPTED: Final = bytes(8)
 """Requests with a `reply_to` have an 8-byte number in their envelope. A reply with this number lists the
 numbers of all requests that were accepted since the last such reply."""
+WORKING: Final = b"\xff" * 8
+"""A reply with this number answers nothing. It says that requests of this client take longer."""
 
 RETRY_AFTER_MS: Final = 200
 """How long clients wait before they repeat a call that was refused because the queue was full."""

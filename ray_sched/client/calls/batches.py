@@ -3,6 +3,8 @@
 A call is sent at once, unless others were made just before it and have no results yet. Then it waits for
 further ones: until the message is full, the program waits for a result, its event loop takes a turn, or
 `WAIT_S` is over.
+
+A program slows down while the scheduler has not accepted `MAX_UNACCEPTED` of its calls.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ from ray_sched.wire.message_types import SUBMIT
 ALONE: Final = 3
 """So many calls without a result are never delayed."""
 WAIT_S: Final = 0.001
+MAX_UNACCEPTED: Final = 10_000
+SLOWED_S: Final = 0.01
+"""The longest wait of a call for that reason. Its thread may have a lock that the receiving thread needs."""
 _header: Final = attrgetter("header")
 
 
@@ -44,8 +49,18 @@ class Batches:
         self._bytes = 0
         self._called_at = 0.0
         self._has_timer = False
+        self._unaccepted = 0
+        self._replied = threading.Condition(threading.Lock())
         self.is_for_server = False
         """Whether the caller's event loop never blocks. Then calls wait for its next turn, and no longer."""
+
+    def wait_for_room(self) -> None:
+        """Slow this thread down while the scheduler is behind. Callbacks and event loops must not block."""
+        if self._unaccepted < MAX_UNACCEPTED:
+            return
+        if not self._connection.is_in_callback() and asyncio._get_running_loop() is None:
+            with self._replied:
+                self._replied.wait_for(lambda: self._unaccepted < MAX_UNACCEPTED, SLOWED_S)
 
     def add(self, call: OpenCall, in_flight: int) -> None:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
@@ -132,7 +147,17 @@ class Batches:
                 batches[-1].inputs.extend([pb.InputIds(ids=call.inputs) for call in batch])
             all_ids += ids
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
-        self._request(batches, calls[0], what, partial(self._on_reply, calls, all_ids))
+        self._request(batches, calls[0], what, partial(self._on_submitted, calls, all_ids))
+        with self._replied:
+            self._unaccepted += len(calls)
+
+    def _on_submitted(
+        self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError
+    ) -> None:
+        with self._replied:
+            self._unaccepted -= len(calls)
+            self._replied.notify_all()
+        self._on_reply(calls, ids, reply)
 
     def _request(
         self,

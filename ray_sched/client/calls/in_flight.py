@@ -55,8 +55,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import RETRY_AFTER_MS, parse
 from ray_sched.wire.message_types import ANSWERS, CANCELLATION, LOOKUP, SET_LIMIT
 
-MAX_NAMES: Final = 10_000
-"""Ids in one request."""
+MAX_NAMES: Final = 1000
+"""Ids in one request. The scheduler does nothing else while it looks them up."""
 LOOKUP_S: Final = 5.0
 _ANSWERS: Final = ANSWERS.decode()
 

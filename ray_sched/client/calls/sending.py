@@ -252,6 +252,7 @@ class Calls:
         has_span: bool = False,
     ) -> Future[Any]:  # fmt: skip
         """Send a call now, or when the futures among its arguments are done: see `inputs.py`."""
+        self.batches.wait_for_room()
         future, unfinished = call.future, self._open.unfinished
         if options is not DEFAULTS:
             call.options = options

@@ -29,9 +29,10 @@ from typing import Final, NamedTuple
 import zmq
 
 from ray_sched.blobs.shared_memory import is_near
+from ray_sched.client.transport.deadlines import Deadlines
 from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket, take_messages
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
-from ray_sched.wire.codec import ACCEPTED, OK
+from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
@@ -109,8 +110,8 @@ class Connection:
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         """A heap of (time, number, function to call)."""
-        self._deadlines: list[tuple[float, int]] = []
-        """A heap of (time, number of the request). Time-outs may be up to `IDLE_S` late."""
+        self._deadlines = Deadlines(self._requests)
+        """Time-outs may be up to `IDLE_S` late."""
         self._next_due = self._sleeps_until = math.inf
         """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
         self._closed = False
@@ -161,8 +162,8 @@ class Connection:
     ) -> None:
         """Send a request without waiting for its reply. `what` names it in errors.
 
-        After `timeout_s` seconds without a reply, `on_reply` gets TimedOutError. The scheduler may have
-        carried out the request. The time counts from `since`, by default from now.
+        After `timeout_s` seconds of silence (see `deadlines.py`), `on_reply` gets TimedOutError. The
+        scheduler may have carried out the request. The time counts from `since`, by default from now.
 
         Raises NotRunningError if the connection is closed, or if `host` is not an address.
         """
@@ -174,7 +175,7 @@ class Connection:
                 raise NotRunningError(f"{what}: the client is closed: connect again")
             number = next(self._numbers)
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
-            heapq.heappush(self._deadlines, (deadline, number))
+            self._deadlines.add(number, deadline)
             frames = [number.to_bytes(8, "little"), b"", *parts]
             to = self._ports.get(port) or self._connect(port)
             if to.unsent or not to.send(frames):
@@ -202,9 +203,13 @@ class Connection:
             else:
                 replied.set_result(reply)
 
+        def on_early_reply(reply: list[bytes] | RaySchedError) -> None:
+            if not isinstance(reply, TimedOutError):  # the scheduler may be working on a later attempt
+                on_reply(reply)
+
         since = time.monotonic()
         for _ in range(attempts - 1):
-            self.send_request(port, parts, what, timeout_s, on_reply, since)
+            self.send_request(port, parts, what, timeout_s, on_early_reply, since)
             if self._is_done(replied, timeout_s / attempts):
                 return replied.result()
         self.send_request(port, parts, what, timeout_s, on_reply, since)
@@ -359,7 +364,7 @@ class Connection:
                 if len(message) == 2:
                     self._results_read.append(message)
                 else:
-                    replies += self._requests_of(message)
+                    replies += self._requests_of(message, now)
             due = self._take_due(now)
         state = self._thread_state
         is_nested, state.is_in_callback = state.is_in_callback, True
@@ -402,14 +407,17 @@ class Connection:
             waiting = [port for port in waiting if port.unsent and port not in blocked]
         self._has_unsent = bool(blocked)
 
-    def _requests_of(self, reply: list[bytes]) -> list[tuple[_Request, list[bytes]]]:
+    def _requests_of(self, reply: list[bytes], now: float) -> list[tuple[_Request, list[bytes]]]:
         """Return the requests that a message answers and that have not timed out, each with its reply."""
-        numbers, parts = (reply[-1], [OK.body]) if reply[0] == ACCEPTED else (reply[0], reply[2:])
-        starts = range(0, len(numbers), len(ACCEPTED))
-        requests = [
-            self._requests.pop(int.from_bytes(numbers[at : at + len(ACCEPTED)], "little"), None)
-            for at in starts
-        ]
+        if reply[0] == WORKING:
+            self._deadlines.on_heard(0, now)
+            return []
+        raw, parts = (reply[-1], [OK.body]) if reply[0] == ACCEPTED else (reply[0], reply[2:])
+        size = len(ACCEPTED)
+        numbers = [int.from_bytes(raw[at : at + size], "little") for at in range(0, len(raw), size)]
+        requests = [self._requests.pop(number, None) for number in numbers]
+        if numbers:
+            self._deadlines.on_heard(numbers[0], now)
         return [(request, parts) for request in requests if request is not None]
 
     def _take_due(self, now: float) -> list[Callable[[], None]]:
@@ -420,14 +428,8 @@ class Connection:
         if self._timers:
             self._next_due = min(self._next_due, self._timers[0][0])
         # While messages are unread, the replies may be among them: this process was busy, not the scheduler.
-        while (
-            not self._readiness.unread
-            and self._deadlines
-            and (self._deadlines[0][0] <= now or self._deadlines[0][1] not in self._requests)
-        ):
-            number = heapq.heappop(self._deadlines)[1]
-            if number in self._requests:
-                due.append(partial(self._time_out, number))
+        if not self._readiness.unread:
+            due += [partial(self._time_out, number) for number in self._deadlines.take_expired(now)]
         return due
 
     def _run_callback(self, callback: Callable[..., None], *args: object) -> None:
@@ -446,7 +448,7 @@ class Connection:
             if (port := self._ports.get(request.port)) is not None and number in port.unsent:
                 if self._link is not None and self._link.is_open:  # many others are being sent before it
                     self._requests[number] = request
-                    heapq.heappush(self._deadlines, (time.monotonic() + request.timeout_s, number))
+                    self._deadlines.add(number, time.monotonic() + request.timeout_s)
                     return
                 del port.unsent[number]
         if self._keys is None:
@@ -521,7 +523,8 @@ class Connection:
     def _end(self) -> None:
         with self._lock:
             self._closed = True
-            requests, self._requests = self._requests, {}
+            requests = self._requests.copy()
+            self._requests.clear()
             self._timers.clear()
             self._authenticator.close()
             if self._link is not None:

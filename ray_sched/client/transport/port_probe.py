@@ -1,14 +1,18 @@
-"""Finds the ports of a scheduler: the classic ones, those of the layout `high`, or only that of its relay."""
+"""Finds the ports of a scheduler: the classic ones, those of the layout `high`, or only that of its relay.
+
+The same probe tells whether a scheduler that was down is back.
+"""
 
 from __future__ import annotations
 
 import selectors
 import socket
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
+from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, endpoint
 
 GREETING: Final = b"\xff"
@@ -18,6 +22,11 @@ PROBE_S: Final = 1.0
 DIRECT_S: Final = 0.2
 """How much later than the relay the scheduler's own port may greet, besides the time that the network takes.
 It is used up only if a firewall drops the packets to that port."""
+PROBE_PAUSE_S: Final = 4.0
+"""The pause after a probe that has used up its time, as when the scheduler's machine is off."""
+
+_down: dict[str, float] = {}
+"""The hosts whose schedulers have not answered, and when each may be probed again."""
 
 
 def find_ports(host: str) -> str:
@@ -25,8 +34,40 @@ def find_ports(host: str) -> str:
     or for its relay if nothing else can be reached."""
     if ":" in host:
         return host
-    relays = [endpoint(layout.address(host), RELAY) for layout in (CLASSIC, HIGH)]
-    return _probe(_schedulers(host), {f"{ip}:{port}": (ip, port) for ip, port in relays}) or host
+    return _probe(_schedulers(host), _relays(host)) or host
+
+
+@contextmanager
+def unless_down(host: str) -> Iterator[None]:
+    """Raise NotRunningError at once if an earlier block got no answer, and the host still does not greet."""
+    if host in _down:
+        if (began := time.monotonic()) < _down.get(host, 0.0):
+            raise _still_down(host)
+        if not _is_there(host):
+            ended = time.monotonic()
+            if ended - began >= PROBE_S:
+                _down[host] = ended + PROBE_PAUSE_S
+            raise _still_down(host)
+        _down.pop(host, None)
+    try:
+        yield
+    except (NotRunningError, TimedOutError):
+        _down.setdefault(host, 0.0)
+        raise
+
+
+def _still_down(host: str) -> NotRunningError:
+    return NotRunningError(
+        f"the scheduler on {host} did not answer before, and is still down, so nothing was sent: start it "
+        "with `ray-sched up`"
+    )
+
+
+def _is_there(host: str) -> bool:
+    name, _, port = host.partition(":")
+    if not port:
+        return bool(_probe(_schedulers(host), _relays(host)))
+    return not port.isdecimal() or bool(_probe({host: (name, int(port))}, {}))
 
 
 def listening(host: str) -> str:
@@ -39,6 +80,11 @@ def _schedulers(host: str) -> dict[str, tuple[str, int]]:
     return {layout.address(host): endpoint(layout.address(host), CONNECT) for layout in (CLASSIC, HIGH)}
 
 
+def _relays(host: str) -> dict[str, tuple[str, int]]:
+    relays = [endpoint(layout.address(host), RELAY) for layout in (CLASSIC, HIGH)]
+    return {f"{ip}:{port}": (ip, port) for ip, port in relays}
+
+
 def _probe(schedulers: Mapping[str, tuple[str, int]], relays: Mapping[str, tuple[str, int]]) -> str:
     """Connect to all at once. Return the first scheduler that greets, else the first relay, else ""."""
     relay = ""
@@ -47,7 +93,7 @@ def _probe(schedulers: Mapping[str, tuple[str, int]], relays: Mapping[str, tuple
         for address, target in {**schedulers, **relays}.items():
             probe = opened.enter_context(socket.socket())
             probe.setblocking(False)
-            with suppress(OSError):  # there is no such host
+            with suppress(OSError, OverflowError):  # there is no such host or port
                 probe.connect_ex(target)
             waiting.register(probe, selectors.EVENT_READ, address)
         deadline = time.monotonic() + PROBE_S

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from ray_sched.client.calls import batches
 from ray_sched.client.client import Client
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
@@ -222,3 +225,19 @@ def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingre
     ingress.send_result(ingress.next_call(), dumps("done"))
     assert future.get(WAIT_S) == "done"
     eventually(lambda: client._connection._closed, "the client is closed")
+
+
+def test_a_program_slows_down_while_its_calls_are_not_accepted(
+    ingress: FakeIngress, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "MAX_UNACCEPTED", 1)
+    monkeypatch.setattr(batches, "SLOWED_S", 10 * WAIT_S)
+    may_accept, accept = threading.Event(), ingress._on_submit
+    monkeypatch.setattr(ingress, "_on_submit", lambda submit: may_accept.wait(WAIT_S) and accept(submit))
+    ingress.client.call_dag("pipeline")
+    with ThreadPoolExecutor(1) as thread:
+        second = thread.submit(ingress.client.call_dag, "pipeline")
+        eventually(lambda: ingress.client.calls.batches._replied._waiters, "the second call waits")
+        assert len(ingress.client.calls.unfinished()) == 1
+        may_accept.set()
+        assert second.result(WAIT_S).id == [ingress.next_call() for _ in range(2)][1].id

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -15,6 +16,7 @@ import zmq
 from ray_sched.client.transport import connection as module
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, TimedOutError
+from ray_sched.wire.codec import WORKING
 from ray_sched.wire.readiness import has_message
 from tests.waiting import WAIT_S, eventually
 
@@ -212,3 +214,21 @@ def test_a_reply_that_came_while_the_program_was_busy_is_in_time(connection: Con
         eventually(lambda: has_message(connection._ports[PORT].socket), "the reply has arrived")
         may_go_on.set()
         assert replies.get(timeout=WAIT_S) == [b"accepted"]
+
+
+def test_a_request_waits_for_as_long_as_the_scheduler_says_that_it_works(
+    server: zmq.Socket[bytes], connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, replies = SimpleNamespace(monotonic=lambda: now), queue.Queue()
+    now = time.monotonic()
+    monkeypatch.setattr(module, "time", clock)
+    connection.send_request(PORT, [b"?"], "request", 5.0, replies.put)
+    client, *envelope, _ = server.recv_multipart()
+    for _ in range(3):
+        now += 4.0
+        server.send_multipart([client, WORKING, b"", b""])
+        later = request(connection, b"later")  # its reply follows, so the message has arrived then
+        server.send_multipart(server.recv_multipart())
+        later.result(WAIT_S)
+    server.send_multipart([client, *envelope, b"done"])
+    assert replies.get(timeout=WAIT_S) == [b"done"]
