@@ -7,6 +7,7 @@
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
 #   make prepare       install what all these tests need, for example at the same time as make check
+#   make test-lowest   run the core tests with the lowest versions that pyproject.toml allows (QUICK=1 for a part)
 #   make test-latest   run the tests with the newest releases, whatever pyproject.toml allows
 #   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups from SEED=1 on
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
@@ -58,6 +59,14 @@ CONDA := $(firstword $(shell command -v micromamba) $(shell command -v conda))
 # For tests with packages outside of the environment.
 PACKAGES := build/packages
 
+# These versions have wheels only for Python 3.10 and 3.11.
+LOWEST_VENV := .venv-lowest
+QUICK_LOWEST_TESTS := tests/core/jobs tests/serialization tests/wire_format tests/web tests/kvs/test_client.py \
+	tests/cli/test_arguments.py tests/programs/test_dask.py
+LOWEST_TESTS := tests/core tests/code tests/serialization tests/wire_format tests/config tests/client tests/executor \
+	tests/ingress tests/kvs tests/web tests/cli/test_arguments.py tests/programs/test_dask.py \
+	tests/system/test_scheduler_handle.py
+
 LATEST_VENV := .venv-latest
 WHEEL_VENV := build/wheel
 
@@ -74,7 +83,7 @@ FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(METRICS_VENV)/.in
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
 
-.PHONY: prepare demo test test-local test-metrics test-deploy test-containers test-machines test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
 
 prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
@@ -110,6 +119,9 @@ test-containers: $(FOR_CONTAINERS)
 
 test-machines: $(FOR_MACHINES)
 	$(BIN)/python -m pytest --timeout=1200 $(PLAYED)/test_machines.py
+
+test-lowest: $(LOWEST_VENV)/.installed
+	$(LOWEST_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(if $(QUICK),$(QUICK_LOWEST_TESTS),$(LOWEST_TESTS)) $(ARGS)
 
 test-latest: | $(LATEST_VENV)/bin/python
 	$(LATEST_VENV)/bin/python -m pip install --quiet --upgrade setuptools
@@ -164,11 +176,16 @@ lock: $(VENV)/.installed-dev
 	$(call compile,docs,--constraint requirements/dev.txt --extra docs)
 	$(call compile,local-mode,--extra local-mode --extra test)
 	$(call compile,packages,--constraint requirements/dev.txt,pandas)
+	$(LOCK_LOWEST)
+
+# With the build tools, and the oldest pandas that this Dask takes.
+LOCK_LOWEST = printf '%s\n' 'setuptools>=77' 'pandas>=2.0' | $(UV_COMPILE) --resolution lowest-direct --extra lowest \
+	--output-file requirements/lowest.txt pyproject.toml -
 
 # $(call compile,LOCK,OPTIONS,PACKAGE): without a package, those of pyproject.toml and the build tools.
-compile = echo $(or $(3),setuptools) | $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.10 \
-	--generate-hashes --no-emit-index-url --no-annotate --custom-compile-command "make lock" $(2) \
-	--output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
+compile = echo $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
+UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.10 --generate-hashes \
+	--no-emit-index-url --no-annotate --custom-compile-command "make lock"
 
 proto: $(VENV)/.installed-dev
 	$(PROTOC) --python_out=. --pyi_out=. $(PROTOS)
@@ -232,6 +249,11 @@ $(LOCAL_VENV)/.installed: requirements/local-mode.txt pyproject.toml | $(LOCAL_V
 	$(call install-project,$(LOCAL_VENV))
 	@touch $@
 
+$(LOWEST_VENV)/.installed: requirements/lowest.txt pyproject.toml | $(LOWEST_VENV)/bin/python $(VENV)/.installed
+	$(call install,$(LOWEST_VENV),lowest)
+	$(call install-project,$(LOWEST_VENV))
+	@touch $@
+
 $(MACHINE): cluster.yaml requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
 	rm -rf $(@D)
 	$(BIN)/python -m tests.deploy.played.machines
@@ -240,7 +262,7 @@ $(MACHINE): cluster.yaml requirements/cluster.txt $(shell find ray_sched -name '
 $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
 	rm -rf $(@D)
 	-version=$$($(BIN)/python -c 'import sys; print("{}.{}".format(*sys.version_info))') && \
-		$(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.14,!=$$version.*" pip && \
+		$(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" pip && \
 		{ $(call install,$(@D),run); } && touch $@
 
 $(METRICS_VENV)/.installed: requirements/cluster.txt requirements/dev.txt pyproject.toml | $(METRICS_VENV)/bin/python $(LOCAL_VENV)/.installed

@@ -29,7 +29,7 @@ _DEPTH: Final = 8
 """So many values of the stack are kept."""
 _CALLS: Final = ("CALL", "CALL_FUNCTION", "CALL_METHOD")
 _TESTING_NAMES: Final = frozenset(("isinstance", "type", "callable", "__class__"))
-_NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES")
+_NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES", "NOT_TAKEN")
 """The instructions with these prefixes push no value."""
 
 
@@ -116,9 +116,8 @@ class _Stack:
 
     def on_return(self, result: Any) -> None:
         """Note the result of a Python function that the latest instruction has called."""
-        if self._latest is not None and self._latest.opname.startswith(
-            ("CALL", "LOAD_ATTR", "BINARY_SUBSCR")
-        ):
+        latest = self._latest
+        if latest is not None and (latest.opname.startswith(("CALL", "LOAD_ATTR")) or _is_subscript(latest)):
             self._values[-1] = result
 
     def step(self) -> None:
@@ -164,7 +163,7 @@ class _Stack:
     def _results(self, instruction: dis.Instruction) -> list[Any]:
         """Return the values that an instruction leaves on top of the stack."""
         name, argument, values = instruction.opname, instruction.argval, self._values
-        if name == "LOAD_CONST":
+        if name in ("LOAD_CONST", "LOAD_SMALL_INT"):
             return [argument]
         if name.startswith("LOAD_FAST") or name in ("LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME"):
             return [*map(self._variable, argument if type(argument) is tuple else [argument])]
@@ -176,7 +175,7 @@ class _Stack:
             return [tuple(values[-argument:])]
         if name in ("LOAD_ATTR", "LOAD_METHOD"):
             return [_attribute(values[-1], argument)]
-        if name == "BINARY_SUBSCR":
+        if _is_subscript(instruction):
             return [_item(values[-2], values[-1])]
         if name in _CALLS and argument in (1, 2) and type(values[-argument - 1]) is _Get:
             return [_item(values[-argument - 1].dictionary, values[-argument])]
@@ -197,6 +196,12 @@ class _Get:
 
     def __init__(self, dictionary: dict[Any, Any]) -> None:
         self.dictionary = dictionary
+
+
+def _is_subscript(instruction: dis.Instruction) -> bool:
+    """Since Python 3.14, `a[b]` is an operator like the others."""
+    name = instruction.opname
+    return name == "BINARY_SUBSCR" or (name == "BINARY_OP" and instruction.argrepr == "[]")
 
 
 def _attribute(owner: Any, name: str) -> Any:

@@ -39,6 +39,8 @@ CONSTANTS: Final = frozenset((int, float, complex, bool, str, bytes, type(None),
 CACHED: Final[Any] = type(functools.cache(len))
 _CONTAINERS: Final = frozenset((tuple, frozenset, list, dict, set))
 _WHOLE: Final[Collection[Path]] = ((),)
+_OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
+"""What Python keeps in classes. The second one refers to all of the class, even to its line number."""
 _ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
 """The attributes in which descriptors, such as properties, keep their functions."""
 
@@ -189,7 +191,7 @@ class Captured:
         for name, member in [*members.items()]:
             kind = type(member)
             place = Place(cls.__module__, cls.__qualname__, name)
-            if kind in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
+            if kind in (MemberDescriptorType, GetSetDescriptorType) or name in _OF_PYTHON:
                 continue
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
                 inner = [_attribute(member, accessor) for accessor in _ACCESSORS]

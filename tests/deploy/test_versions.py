@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 import ray_sched
 from ray_sched import local
@@ -16,6 +17,8 @@ from ray_sched.cluster.ray_environment import NEWEST_RAY, OLDEST_RAY
 ROOT = Path(__file__).parents[2]
 LOCKS = sorted((ROOT / "requirements").glob("*.txt"))
 DECLARED = [Requirement(line) for line in requires("ray-sched") or []]
+FOR_USERS = ("arrays", "dask", "traces")
+DATA = {"tzdata"}
 INSTALLING = "\n".join(
     file.read_text()
     for file in (
@@ -67,10 +70,23 @@ def test_every_dependency_has_an_upper_bound_that_the_locked_version_reaches() -
     found = locked("dev")
     for each in DECLARED:
         bounds = {spec.operator: spec.version for spec in each.specifier}
-        if each.extras or "==" in bounds:
+        if each.extras or "==" in bounds or each.name in DATA:
             continue
         newest = release(found[each.name.lower()])[: len(release(bounds["<"]))]
         assert bounds["<"] == upper(".".join(map(str, newest))), each
+
+
+def test_data_has_no_upper_bound() -> None:
+    assert {spec.operator for each in DECLARED if each.name in DATA for spec in each.specifier} == {">="}
+
+
+def test_the_lowest_versions_that_are_tested_are_the_lower_bounds() -> None:
+    found = locked("lowest")
+    for each in DECLARED:
+        is_for_users = not each.marker or any(each.marker.evaluate({"extra": name}) for name in FOR_USERS)
+        if is_for_users:
+            (bound,) = (spec.version for spec in each.specifier if spec.operator == ">=")
+            assert Version(found[each.name.lower()]) == Version(bound), each
 
 
 @pytest.mark.parametrize("lock", LOCKS, ids=lambda lock: lock.stem)

@@ -147,7 +147,8 @@ print(client.submit(work, 1, only_for_the_decorator=2).result())
 print(client.submit(dict, self=2, fn=3, library=4).result())
 
 def in_loop():
-    loop = asyncio.get_event_loop()
+    import sys
+    loop = asyncio.get_event_loop() if sys.version_info < (3, 14) else asyncio.new_event_loop()
     try:
         return loop.run_until_complete(asyncio.sleep(0, 5))
     finally:

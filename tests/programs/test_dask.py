@@ -10,6 +10,7 @@ import signal
 import tempfile
 import threading
 import time
+from importlib.util import find_spec
 
 import dask
 import dask.array as da
@@ -91,7 +92,8 @@ for each in (
     ours, right = [pd.DataFrame(one).reset_index(drop="key_x" in one) for one in computed]
     print(ours.sort_values([*ours], ignore_index=True).equals(right.sort_values([*ours], ignore_index=True)))
 """})  # fmt: skip
-    assert program.run(PYTHONPATH=str(PACKAGES)).split() == ["True"] * 6
+    packages = {} if find_spec("pandas") else {"PYTHONPATH": str(PACKAGES)}  # `make test-lowest` has its own
+    assert program.run(**packages).split() == ["True"] * 6
 
 
 def test_literals_aliases_and_nested_keys(client):

@@ -21,6 +21,7 @@ import io
 import mmap
 import os
 import pickle
+import tempfile
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -280,6 +281,13 @@ class _CopyUnpickler(pickle.Unpickler):
         return self._kept[position]
 
 
+def _unnamed_file() -> int:
+    if hasattr(os, "memfd_create"):  # conda's Python does not have it
+        return os.memfd_create("ray_sched")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
 class _Memory:
     """The content of large arrays."""
 
@@ -293,7 +301,7 @@ class _Memory:
                 file = self._kept(os.open(only_part_of(buffer), os.O_RDONLY | os.O_CLOEXEC))
                 self._places.append((file, slice(ALIGNMENT, None)))
                 continue
-            own = own or self._kept(os.memfd_create("ray_sched"))
+            own = own or self._kept(_unnamed_file())
             start = -(-end // mmap.PAGESIZE) * mmap.PAGESIZE
             end = start + buffer.nbytes
             while start < end:

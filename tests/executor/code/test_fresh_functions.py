@@ -182,6 +182,16 @@ def test_calls_do_not_see_changes_of_a_large_object(method: str) -> None:
     assert [each() for _ in range(3)] == [1, 1, 1]
 
 
+def test_large_arrays_are_copied_in_a_python_without_memfd(monkeypatch: pytest.MonkeyPatch) -> None:
+    def count(array: Any) -> int:
+        array[0] += 1
+        return int(array[0])
+
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    each = fresh(functools.partial(count, np.zeros(100_000)))
+    assert [each() for _ in range(3)] == [1, 1, 1]
+
+
 def test_a_large_object_that_no_call_changes_is_not_loaded_again() -> None:
     before, each = Model.loads, fresh(Model().read)
     assert [each(number) for number in range(3)] == ["0", "1", "2"]

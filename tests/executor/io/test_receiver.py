@@ -170,11 +170,12 @@ def test_stand_in_stops_if_another_thread_receives(fixture: Fixture, pusher: Pus
 
 
 def test_taking_messages_does_not_block_in_a_forked_process(fixture: Fixture) -> None:
+    ended, alive = os.pipe()
     child = os.fork()
     if not child:
         fixture.receiver.take_messages()
         os._exit(7)
-    ended = os.pidfd_open(child)
+    os.close(alive)
     try:
         if not is_readable(ended):
             os.kill(child, signal.SIGKILL)
