@@ -1,18 +1,21 @@
-"""`ray-sched backup`: copies one state of the store's file, in this process, while the group goes on."""
+"""`ray-sched backup` copies one state of the store's file while the group goes on. `ray-sched restore` puts
+such a copy in the place of a store."""
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import sqlite3
 import tempfile
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 
 from ray_sched.cli import group_status
 from ray_sched.config import Config
 from ray_sched.errors import KvsError, NotRunningError
-from ray_sched.kvs.shared_file import SUFFIXES, is_open, mark_as_copy
-from ray_sched.kvs.store_file import RESERVE_BYTES, snapshot
+from ray_sched.kvs.shared_file import SUFFIXES, is_open, kept_closed, mark_as_copy
+from ray_sched.kvs.store_file import RESERVE_BYTES, snapshot, sync_folder
 
 
 def store_of(config: Config) -> str:
@@ -46,55 +49,95 @@ def write_backup(store: str, file: str) -> int:
         raise KvsError(f"there is no file {store}; name the file that the group had as kvs.path")
     try:
         _check_target(source, target)
-    except OSError as error:
-        raise _not_written(target, error.strerror) from error
-    with snapshot(source) as reader:
-        try:
-            return _copy(reader, target)
-        except (OSError, sqlite3.OperationalError) as error:
-            raise _not_written(target, getattr(error, "strerror", error)) from error
+        if is_open(target):
+            raise OSError("it is the store of another running group")
+        with _copy_beside(source, target) as draft:
+            os.replace(draft, target)
+        return os.path.getsize(target)
+    except (OSError, sqlite3.OperationalError) as error:
+        raise KvsError(f"cannot write the backup {target}: {_reason(error)}; name another file") from error
+
+
+def restore_backup(file: str, store: str) -> str:
+    """Replace a store by a copy of `file`. Returns the new name of the store, with its log beside it; "" if
+    there was none. Raises KvsError."""
+    source, target = (os.path.realpath(os.path.expanduser(path)) for path in (file, store))
+    if not os.path.isfile(source):
+        raise KvsError(f"there is no file {file}; name a file that `ray-sched backup` has written")
+    try:
+        _check_target(source, target)
+        with _copy_beside(source, target) as draft, kept_closed(target):
+            earlier = _link_aside(target)
+            # After a kill between these steps, there is the earlier store, or a refusal, or the backup.
+            _remove(f"{target}-journal")
+            os.replace(draft, target)
+            for suffix in ("-shm", "-wal"):
+                _remove(target + suffix)
+        return earlier
+    except (OSError, sqlite3.OperationalError) as error:
+        raise KvsError(f"cannot restore {target}: {_reason(error)}") from error
 
 
 def _check_target(source: str, target: str) -> None:
     exists = os.path.exists(target)
     if target in (source + suffix for suffix in SUFFIXES) or (exists and os.path.samefile(source, target)):
-        raise _not_written(target, "it is a file of the store itself")
+        raise OSError("it is a file of the store itself")
     if exists and not os.path.isfile(target):
-        raise _not_written(target, "it is a folder or a device")
-    if is_open(target):
-        raise _not_written(target, "it is the store of another running group")
+        raise OSError("it is a folder or a device")
 
 
-def _copy(reader: sqlite3.Connection, target: str) -> int:
+@contextmanager
+def _copy_beside(source: str, target: str) -> Iterator[str]:
+    """Yield the path of a synced copy in the folder of `target`, for the block to rename."""
     folder, name = os.path.split(target)
+    descriptor, draft = tempfile.mkstemp(prefix=f".{name[:50]}.", dir=folder)  # with mode 0600
+    try:
+        with snapshot(source) as reader:
+            failure = _copy(reader, draft)
+        if failure is not None:
+            raise failure
+        mark_as_copy(descriptor)
+        os.fsync(descriptor)
+        yield draft
+    finally:
+        os.close(descriptor)
+        _remove(draft)
+    sync_folder(folder)
+
+
+def _copy(reader: sqlite3.Connection, draft: str) -> Exception | None:
+    """Return the error if the copy cannot be written: `snapshot` would report it as one of the source."""
     size: int = reader.execute(
         "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     ).fetchone()[0]
     # The store may be on the same disk, and refuses writes without its reserve.
-    needed, free = size + 2 * RESERVE_BYTES, shutil.disk_usage(folder).free
+    needed, free = size + 2 * RESERVE_BYTES, shutil.disk_usage(os.path.dirname(draft)).free
     if needed > free:
-        raise _not_written(
-            target, f"it needs {needed / 1e6:.0f} MB, and its disk has {free / 1e6:.0f} MB free"
-        )
-    descriptor, draft = tempfile.mkstemp(prefix=f".{name[:50]}.", dir=folder)  # with mode 0600
+        return OSError(f"it needs {needed / 1e6:.0f} MB, and its disk has {free / 1e6:.0f} MB free")
     try:
         with closing(sqlite3.connect(draft)) as copy:
             copy.execute("PRAGMA journal_mode=OFF")
             reader.backup(copy)
-        mark_as_copy(descriptor)
-        os.fsync(descriptor)
-        os.replace(draft, target)
-    finally:
-        os.close(descriptor)
-        with suppress(FileNotFoundError):
-            os.unlink(draft)
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    return size
+    except sqlite3.OperationalError as error:
+        return error
+    return None
 
 
-def _not_written(target: str, reason: object) -> KvsError:
-    return KvsError(f"cannot write the backup {target}: {reason}; name another file")
+def _link_aside(store: str) -> str:
+    """Give a store and its log a second name, under which SQLite opens them together."""
+    suffixes = ("", "-wal", "-journal")
+    names = (f"{store}.before-restore-{number}" for number in itertools.count(1))
+    aside = next(name for name in names if not any(os.path.lexists(name + each) for each in suffixes))
+    found = [suffix for suffix in suffixes if os.path.exists(store + suffix)]
+    for suffix in found:
+        os.link(store + suffix, aside + suffix)
+    return aside + found[0] if found else ""
+
+
+def _remove(path: str) -> None:
+    with suppress(FileNotFoundError):
+        os.unlink(path)
+
+
+def _reason(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)

@@ -197,6 +197,22 @@ def backup(file: str, host: str | None, address: str | None, kvs_path: str | Non
 
 
 @main.command()
+@click.argument("file", metavar="FILE")
+@click.option("--kvs-path", metavar="STORE", required=True, help="The store of a stopped or killed group.")
+def restore(file: str, kvs_path: str) -> None:
+    """Replace the store of a group by a copy of a backup.
+
+    FILE stays as it is. The earlier store is kept beside the new one, as STORE.before-restore-1.
+    """
+    from ray_sched.cli.backup import restore_backup
+
+    earlier = restore_backup(file, kvs_path)
+    click.echo(f"{kvs_path} is a copy of {file}.")
+    if earlier:
+        click.echo(f"The earlier store is now {earlier}.")
+
+
+@main.command()
 @_host
 @_address
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")

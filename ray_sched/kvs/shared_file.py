@@ -1,8 +1,12 @@
-"""Connections of several processes to the store's file, and the check that SQLite's log belongs to the file.
+"""Connections of several processes to the store's file.
 
-SQLite applies any `-wal` that it finds beside a file. So each transaction replaces a random stamp, and keeps
-the one before beside it. A log belongs to a file if it has the file's stamp: the file is then in the state
-in which the log began, or in one that the log has brought about.
+Only SQLite reads, applies and removes its log, `PATH-wal`. But it applies any log that it finds beside a
+file, also beside a copy that was put there after a kill. So we refuse to open a file that evidently does not
+belong to the log, and change neither of them.
+
+The evidence is a `_Stamp`, which each transaction changes. SQLite reads it twice: from the file alone, and
+through the log. The file has to be in the state in which the log's generation began, or in a state of that
+generation. A new generation begins after each complete checkpoint of ours.
 
 The processes agree through locks on single bytes of `PATH-lock`, which end with their process.
 """
@@ -11,30 +15,30 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import itertools
-import logging
 import os
 import sqlite3
 import struct
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
-logger = logging.getLogger(__name__)
+from ray_sched.errors import KvsError
 
-SUFFIXES: Final = ("-wal", "-shm", "-lock", "-reserve")
+SUFFIXES: Final = ("-wal", "-shm", "-journal", "-lock", "-reserve")
 """The files beside an open store."""
-STAMP_BYTES: Final = 8
-_MARK: Final = b"ray-sched stamps"
+_MARK: Final = f"x'{b'ray-sched stamps'.hex()}'"
 CREATE_STAMPS: Final = (
-    # The only row ends the table's only page, so it can be read without SQLite.
     "CREATE TABLE stamps (mark BLOB NOT NULL, previous BLOB NOT NULL, latest BLOB NOT NULL)",
-    f"INSERT INTO stamps VALUES (x'{_MARK.hex()}', zeroblob({STAMP_BYTES}), zeroblob({STAMP_BYTES}))",
+    f"INSERT INTO stamps VALUES ({_MARK}, zeroblob(8), zeroblob(8))",
 )
-_NO_STAMP: Final = bytes(STAMP_BYTES)
-_STAMP: Final = f"UPDATE stamps SET previous = latest, latest = randomblob({STAMP_BYTES})"
+ADD_GENERATIONS: Final = (
+    "ALTER TABLE stamps ADD COLUMN generation BLOB",
+    "ALTER TABLE stamps ADD COLUMN number INTEGER NOT NULL DEFAULT 0",
+)
+_STAMP: Final = "UPDATE stamps SET latest = randomblob(8), number = number + 1"
+_NEW_GENERATION: Final = "UPDATE stamps SET previous = latest, generation = randomblob(8)"
 
 _GATE: Final = 0
 """Held while a connection opens or closes."""
@@ -47,18 +51,20 @@ _TURN_S: Final = 120.0
 """Longest wait for another connection, which may be checking or converting a large file."""
 
 # https://www.sqlite.org/fileformat.html
-_FILE_HEADER: Final = struct.Struct(">16s2xB41xI")
-"""The magic string, the journal mode and `user_version`."""
-_LOG_HEADER: Final = struct.Struct(">8xI4x8s8x")
-"""The size of a page, and the salt."""
-_FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
-"""The number of the page, and the salt."""
 _MAGIC: Final = b"SQLite format 3\0"
 _MODE_OFFSET: Final = 18
-_ROLLBACK_MODE: Final = 1
-_WAL_MODE: Final = 2
-_MAX_PAGE_BYTES: Final = 1 << 16
-_TABLE_LEAF: Final = b"\x0d"
+_ROLLBACK_MODE: Final = bytes([1, 1])
+
+
+class _Stamp(NamedTuple):
+    previous: bytes = b""
+    """`latest` of the file when this generation began."""
+    latest: bytes = b""
+    """Random for each transaction. Empty before format 3."""
+    generation: bytes | None = None
+    """Random. None until the first checkpoint with format 4."""
+    number: int = 0
+    """Counts the transactions."""
 
 
 class _Locks:
@@ -67,21 +73,21 @@ class _Locks:
     def __init__(self, path: str) -> None:
         self._path = f"{path}-lock"
         while True:
-            self._file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+            self.file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
             try:
                 self.take(_GATE)
                 with suppress(FileNotFoundError):  # the last connection has removed it meanwhile
-                    if os.path.samestat(os.fstat(self._file), os.stat(self._path)):
+                    if os.path.samestat(os.fstat(self.file), os.stat(self._path)):
                         return
             except BaseException:
-                os.close(self._file)
+                os.close(self.file)
                 raise
-            os.close(self._file)
+            os.close(self.file)
 
     def set(self, byte: int, kind: int = fcntl.F_WRLCK) -> bool:
         """Return False if another connection has the lock."""
         try:
-            fcntl.fcntl(self._file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, byte, 1, 0))
+            fcntl.fcntl(self.file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, byte, 1, 0))
         except OSError as error:
             if error.errno not in (errno.EAGAIN, errno.EACCES):
                 raise
@@ -103,24 +109,27 @@ class _Locks:
             self.take(_GATE)
             if self.set(_OPEN):
                 os.unlink(self._path)
-        os.close(self._file)
+        os.close(self.file)
 
 
 class SharedConnection(sqlite3.Connection):
     """A connection in autocommit mode, for one thread at a time. Write only in a `transaction`."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
-        """Create the file if it is missing. If nobody has it open, set a foreign log aside first."""
+        """Create the file if it is missing. Raises KvsError if the log beside it is not its own."""
+        self._path = path
         self._locks = locks = _Locks(path)
         self._is_open = True
         try:
+            if locks.set(_OPEN) and _has_foreign_log(path, timeout_s):
+                raise _foreign_log_error(path)
             # Only the owner may read values and functions. SQLite gives the files beside it the same
             # permissions. Do not open a file that is in use: closing it would release the locks that
             # SQLite has on it in this process.
             with suppress(FileExistsError):
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600))
-            if locks.set(_OPEN) and _has_foreign_log(path, timeout_s):
-                _set_log_aside(path)
+            if os.path.exists(f"{path}-journal"):
+                _roll_back(path, timeout_s)
             locks.set(_OPEN, fcntl.F_RDLCK)
             locks.release(_GATE)
             super().__init__(path, timeout=timeout_s, isolation_level=None, check_same_thread=False)
@@ -131,6 +140,11 @@ class SharedConnection(sqlite3.Connection):
     def claim(self, timeout_s: float) -> None:
         """Become the file's only store: it reads from its memory, and would miss the writes of another."""
         self._locks.take(_STORE, timeout_s)
+
+    def free_bytes(self) -> int:
+        """Return the room on the file's disk, also after its folder was removed. Raises OSError."""
+        disk = os.fstatvfs(self._locks.file)
+        return disk.f_bavail * disk.f_frsize
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -146,19 +160,43 @@ class SharedConnection(sqlite3.Connection):
     def transaction(self) -> Iterator[None]:
         """Commit the writes of the block, or none if it raises. Raises sqlite3.Error."""
         with self.turn():
-            self.execute("BEGIN IMMEDIATE")
-            try:
+            modified = self._modified_ns()
+            with self._stamped():
                 yield
-                self.execute(_STAMP)
-                self.execute("COMMIT")
-            finally:
-                if self.in_transaction:
-                    self.execute("ROLLBACK")
+            if self._modified_ns() != modified:  # SQLite has made a checkpoint
+                with suppress(sqlite3.Error):  # the block is committed
+                    self._checkpoint()
 
     def checkpoint(self) -> None:
         """Move the log into the file, so that the next write starts the log again."""
         with self.turn():
-            self.execute("PRAGMA wal_checkpoint").fetchall()
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        [(is_busy, logged, moved)] = self.execute("PRAGMA wal_checkpoint").fetchall()
+        if not is_busy and moved == logged:
+            [(version,)] = self.execute("PRAGMA user_version").fetchall()
+            with self._stamped():
+                self.execute(_NEW_GENERATION)
+                # This puts the first page into the log: another file may have its stamp on another page.
+                self.execute(f"PRAGMA user_version={version}")
+
+    @contextmanager
+    def _stamped(self) -> Iterator[None]:
+        self.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+            self.execute(_STAMP)
+            self.execute("COMMIT")
+        finally:
+            if self.in_transaction:
+                self.execute("ROLLBACK")
+
+    def _modified_ns(self) -> int:
+        try:
+            return os.stat(self._path).st_mtime_ns
+        except OSError:
+            return 0
 
     def close(self) -> None:
         """The last connection leaves one file. May be called again."""
@@ -178,9 +216,18 @@ def is_open(path: str) -> bool:
         return not locks.set(_OPEN)
 
 
+@contextmanager
+def kept_closed(path: str) -> Iterator[None]:
+    """Let new connections to the file wait. Raises KvsError if it is open, and OSError."""
+    with closing(_Locks(path)) as locks:
+        if not locks.set(_OPEN):
+            raise KvsError(f"a group has {path} open; stop it first with: ray-sched down")
+        yield
+
+
 def mark_as_copy(file: int) -> None:
     """Change the header of a closed file so that no log belongs to it."""
-    os.pwrite(file, bytes([_ROLLBACK_MODE] * 2), _MODE_OFFSET)
+    os.pwrite(file, _ROLLBACK_MODE, _MODE_OFFSET)
 
 
 def read_only(path: str, timeout_s: float, *, without_log: bool = False) -> closing[sqlite3.Connection]:
@@ -189,62 +236,42 @@ def read_only(path: str, timeout_s: float, *, without_log: bool = False) -> clos
     return closing(sqlite3.connect(uri, timeout=timeout_s, isolation_level=None, uri=True))
 
 
+def _roll_back(path: str, timeout_s: float) -> None:
+    """Let SQLite undo what a kill has interrupted. A read-only connection cannot do that."""
+    with closing(sqlite3.connect(path, timeout=timeout_s)) as connection:
+        connection.execute("PRAGMA user_version").fetchall()
+
+
 def _has_foreign_log(path: str, timeout_s: float) -> bool:
-    pages = _logged_pages(path)
-    if (first := next(pages, None)) is None:
+    """Return True only with evidence. In doubt, SQLite applies the log."""
+    if not _start_of(f"{path}-wal", 1):
         return False
-    header = _read(path, 0, _FILE_HEADER.size)
-    if len(header) < _FILE_HEADER.size:
-        return True
-    magic, mode, version = _FILE_HEADER.unpack(header)
-    if magic != _MAGIC:
-        return False  # the file is refused
-    if mode != _WAL_MODE:
-        return True  # a backup
-    stamps: set[bytes] = set()
-    stamp_page, logged_version = 0, version
-    for number, page in itertools.chain([first], pages):
-        if number == 1 and page.startswith(_MAGIC):
-            logged_version = _FILE_HEADER.unpack_from(page)[2]
-        if (found := _stamps(page)) and stamp_page in (0, number):
-            stamp_page = number
-            stamps.update(found)
-    if logged_version < version and not stamps:
-        return True
-    if stamps:
-        size = len(first[1])
-        if own := _stamps(_read(path, (stamp_page - 1) * size, size)):
-            return own[1] not in stamps
-        if _NO_STAMP not in stamps:
-            return True
-    # The log is from before format 3, or from another program. Only the content can tell.
+    header = _start_of(path, _MODE_OFFSET + len(_ROLLBACK_MODE))
+    if not header or (header.startswith(_MAGIC) and header.endswith(_ROLLBACK_MODE)):
+        return True  # SQLite changes the header of a file before it begins a log
+    logged = _stamp_of(path, timeout_s, without_log=False)
+    own = _stamp_of(path, timeout_s, without_log=True)
+    if logged is not None and own is not None and logged.generation and logged != own:
+        is_in_generation = own.generation == logged.generation and own.number < logged.number
+        return own.latest != logged.previous and not is_in_generation
+    # An earlier version or another program wrote the log, or a kill has interrupted a checkpoint.
     return not _is_whole(path, timeout_s, without_log=False) and _is_whole(path, timeout_s, without_log=True)
 
 
-def _logged_pages(path: str) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and the content of each page in the log. After a crash, the last ones may have the
-    content of earlier frames: SQLite writes a frame's header first."""
-    with suppress(FileNotFoundError, struct.error), open(f"{path}-wal", "rb") as log:
-        size, salt = _LOG_HEADER.unpack(log.read(_LOG_HEADER.size))
-        while _FILE_HEADER.size < size <= _MAX_PAGE_BYTES:
-            number, frame_salt = _FRAME_HEADER.unpack(log.read(_FRAME_HEADER.size))
-            page = log.read(size)
-            if not number or frame_salt != salt or len(page) < size:
-                return
-            yield number, page
-
-
-def _stamps(page: bytes) -> tuple[bytes, bytes] | None:
-    """Return the previous and the latest stamp, if this is their page."""
-    if page.startswith(_TABLE_LEAF) and page.endswith(_MARK, 0, -2 * STAMP_BYTES):
-        return page[-2 * STAMP_BYTES : -STAMP_BYTES], page[-STAMP_BYTES:]
+def _stamp_of(path: str, timeout_s: float, *, without_log: bool) -> _Stamp | None:
+    """Return None if it cannot be read."""
+    with suppress(sqlite3.DatabaseError), read_only(path, timeout_s, without_log=without_log) as reader:
+        if reader.execute("PRAGMA user_version").fetchone()[0] < 3:
+            return _Stamp()
+        for _, *fields in reader.execute(f"SELECT * FROM stamps WHERE mark = {_MARK}").fetchall():
+            return _Stamp(*fields[: len(_Stamp._fields)])
     return None
 
 
-def _read(path: str, offset: int, size: int) -> bytes:
-    with open(path, "rb") as file:
-        file.seek(offset)
+def _start_of(path: str, size: int) -> bytes:
+    with suppress(FileNotFoundError), open(path, "rb") as file:
         return file.read(size)
+    return b""
 
 
 def _is_whole(path: str, timeout_s: float, *, without_log: bool) -> bool:
@@ -257,14 +284,9 @@ def _is_whole(path: str, timeout_s: float, *, without_log: bool) -> bool:
         return False
 
 
-def _set_log_aside(path: str) -> None:
-    names = (f"{path}-wal.foreign-{number}" for number in itertools.count(1))
-    aside = next(name for name in names if not os.path.lexists(name))
-    with suppress(FileNotFoundError):
-        os.unlink(f"{path}-shm")  # only an index of the log
-    os.rename(f"{path}-wal", aside)
-    logger.warning(
-        "%s-wal belongs to another file, or to another state of this one. It was not applied, and is now %s.",
-        path,
-        aside,
+def _foreign_log_error(path: str) -> KvsError:
+    return KvsError(
+        f"{path}-wal does not belong to {path}: it has the last writes of a killed group whose file was "
+        "replaced or removed. Put that file back; or go back to a backup with: ray-sched restore BACKUP "
+        f"--kvs-path {path}; or move the -wal away to go on without these writes"
     )

@@ -15,13 +15,13 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.shared_file import CREATE_STAMPS, SharedConnection, read_only
+from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, read_only
 from ray_sched.kvs.value_parts import LargeLWW
 
 APPLICATION_ID: Final = 0x52534B56
@@ -45,6 +45,7 @@ FORMATS: Final = (
         "CREATE TABLE IF NOT EXISTS expiries (key TEXT PRIMARY KEY, unix_s REAL NOT NULL)",
     ),
     CREATE_STAMPS,
+    ADD_GENERATIONS,
 )
 TABLES: Final = ("parts", "large", "expiries", "stamps")
 MAX_PARTS: Final = 1 << 20
@@ -110,15 +111,18 @@ def snapshot(path: str, timeout_s: float = 5.0) -> Iterator[sqlite3.Connection]:
 
     Raises KvsError.
     """
+    # A backup in a read-only folder can have no lock beside it, and needs none.
+    is_fixed = not os.access(os.path.dirname(path), os.W_OK) and not os.path.exists(f"{path}-wal")
     with (
         _as_kvs_error(path),
-        closing(SharedConnection(path, timeout_s)) as shared,
-        read_only(path, timeout_s) as reader,
+        nullcontext() if is_fixed else closing(SharedConnection(path, timeout_s)) as shared,
+        read_only(path, timeout_s, without_log=is_fixed) as reader,
     ):
         reader.execute("BEGIN")
         if not _format(path, reader):
             raise _unusable(path, "it is empty")
-        _format(path, shared)  # only a connection that has read removes the log if it is the last one
+        if shared is not None:
+            _format(path, shared)  # only a connection that has read removes the log if it is the last one
         yield reader
 
 
@@ -240,11 +244,13 @@ class StoreFile:
             return dict(self._connection.execute("SELECT key, unix_s FROM expiries"))
 
     def accept(self) -> None:
-        """Commit the newest format."""
+        """Commit the newest format, and begin a log that belongs to no earlier copy of the file."""
         with _as_kvs_error(self.path):
-            if self._connection.in_transaction:
-                self._upgrading.close()
-                self._connection.checkpoint()  # the file itself needs a stamp
+            self._upgrading.close()
+        with suppress(sqlite3.OperationalError):  # the disk may be full
+            with self._connection.transaction():
+                pass  # it changes the stamp
+            self._connection.checkpoint()
         self._keep_reserve()
 
     def is_used(self, key: str) -> bool:
@@ -315,8 +321,7 @@ class StoreFile:
         self._room_bytes -= size
         if self._room_bytes >= 0:
             return
-        disk = os.statvfs(os.path.dirname(self.path))
-        free_bytes = disk.f_bavail * disk.f_frsize - RESERVE_BYTES - size
+        free_bytes = self._connection.free_bytes() - RESERVE_BYTES - size
         self._room_bytes = min(free_bytes, CHECKED_BYTES)
         if free_bytes < 0:
             (free_pages,) = self._connection.execute("PRAGMA freelist_count").fetchone()
@@ -343,6 +348,15 @@ class StoreFile:
     def _disconnect(self) -> None:
         self._upgrading.__exit__(KvsError, KvsError("the file was not accepted"), None)  # rolls back
         self._connection.close()
+
+
+def sync_folder(path: str) -> None:
+    """Put the names of a folder's files on the disk. Raises OSError."""
+    folder = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
 
 
 def _allocate(path: str, flags: int) -> None:

@@ -1,9 +1,12 @@
-"""`ray-sched backup` with the files of stores; `test_stopping` has a running group."""
+"""`ray-sched backup` and `restore` with the files of stores; `test_stopping` has a running group."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
@@ -14,14 +17,15 @@ import pytest
 from click.testing import CliRunner
 
 from ray_sched.cli import backup, group_status
-from ray_sched.cli.backup import write_backup
+from ray_sched.cli.backup import restore_backup, write_backup
 from ray_sched.cli.main import main
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import open_shared
+from tests.blobs.test_shared_memory import CONTAINER
 from tests.kvs.test_formats import FILES
-from tests.kvs.test_shared_file import beside, keys, killed, use
+from tests.kvs.test_shared_file import assert_refused, beside, keys, killed, use
 
 
 @pytest.fixture
@@ -31,8 +35,8 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "store.db"
 
 
-def error(*args: object) -> str:
-    result = CliRunner().invoke(main, ["backup", *map(str, args)])
+def error(*args: object, command: str = "backup") -> str:
+    result = CliRunner().invoke(main, [command, *map(str, args)])
     assert (result.exit_code, len(result.stderr.splitlines())) == (1, 1), result.output
     return result.stderr
 
@@ -78,14 +82,78 @@ def test_a_backup_of_a_killed_group_has_what_is_in_the_log(path: Path) -> None:
     assert keys(copy) == keys(left) == {"first", "second"}
 
 
-def test_a_backup_that_is_put_back_does_not_get_the_later_log(path: Path) -> None:
+def backup_and_killed_store(path: Path) -> tuple[Path, Path]:
     copy = path.with_name("copy")
     with closing(Store(str(path))) as store:
         write_backup(str(path), str(copy))
         store.put("by mistake", LWW(1, b"v"))
-        left = killed(path)
+        return copy, killed(path)
+
+
+def test_a_backup_that_is_put_back_does_not_get_the_later_log(path: Path) -> None:
+    copy, left = backup_and_killed_store(path)
     shutil.copy(copy, left)
-    assert (keys(left), beside(left)) == ({"first"}, ["-wal.foreign-1"])
+    assert_refused(left)
+    restore_backup(str(copy), str(left))
+    assert (keys(left), beside(left)) == ({"first"}, [])
+
+
+def test_restore_keeps_the_backup_and_the_earlier_store(path: Path) -> None:
+    copy, left = backup_and_killed_store(path)
+    content = copy.read_bytes()
+    for number, earlier in ((1, {"first", "by mistake"}), (2, {"first"})):
+        result = CliRunner().invoke(main, ["restore", str(copy), "--kvs-path", str(left)])
+        aside = Path(f"{left}.before-restore-{number}")
+        assert result.exit_code == 0 and str(aside) in result.output, result.output
+        assert (keys(left), keys(aside), copy.read_bytes()) == ({"first"}, earlier, content)
+    assert restore_backup(str(copy), str(path.with_name("new"))) == ""
+    assert keys(path.with_name("new")) == {"first"}
+
+
+def test_a_backup_is_restored_from_a_read_only_folder(path: Path) -> None:
+    if subprocess.run([*CONTAINER, "true"], check=False).returncode:
+        pytest.skip("this system does not let its users have namespaces")
+    (folder := path.with_name("backups")).mkdir()
+    write_backup(str(path), str(folder / "copy"))
+    mount = f'mount --bind -o ro {folder} {folder}; exec "$@"'
+    restore = f"import {backup.__name__} as b; b.restore_backup('{folder}/copy', '{path}.new')"
+    subprocess.run([*CONTAINER, "sh", "-ec", mount, "sh", sys.executable, "-c", restore], check=True)
+    assert keys(Path(f"{path}.new")) == {"first"}
+
+
+def test_a_restore_that_is_killed_gives_no_mixture(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def replace_and_die(source: str, target: str) -> None:
+        os.rename(source, target)
+        raise SystemExit
+
+    copy, left = backup_and_killed_store(path)
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(os, "replace", replace_and_die)
+        restore_backup(str(copy), str(left))
+    assert_refused(left)
+    restore_backup(str(copy), str(left))
+    assert (keys(left), keys(Path(f"{left}.before-restore-1"))) == ({"first"}, {"first", "by mistake"})
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "message"),
+    [
+        ("store.db", "running", "stop it first"),
+        ("store.db", "store.db", "a file of the store itself"),
+        ("store.db", ".", "it is a folder"),
+        ("store.db", "missing/store.db", "No such file or directory"),
+        ("missing", "store.db", "there is no file"),
+        ("text", "store.db", "is not a store of ray-sched"),
+    ],
+)
+def test_restore_refuses_wrong_files(path: Path, source: str, target: str, message: str) -> None:
+    folder = path.parent
+    (folder / "text").write_text("This is not a database. " * 100)
+    with closing(Store(str(folder / "running"))):
+        before = set(folder.iterdir())
+        assert message in error(folder / source, "--kvs-path", folder / target, command="restore")
+        assert set(folder.iterdir()) == before
+    assert keys(path) == {"first"}
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from ray_sched.cli.backup import write_backup
 from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
@@ -50,7 +55,7 @@ def beside(path: Path) -> list[str]:
     return sorted(file.name.removeprefix(path.name) for file in path.parent.glob(f"{path.name}-*"))
 
 
-@pytest.mark.parametrize("start", ["", "format_1.db", "format_2.db", "format_3.db"])
+@pytest.mark.parametrize("start", ["", "format_1.db", "format_2.db", "format_3.db", "format_4.db"])
 def test_two_write_at_once_and_leave_one_file(path: Path, start: str) -> None:
     if start:
         shutil.copy(HERE / start, path)
@@ -136,33 +141,140 @@ def test_the_own_log_is_applied_after_a_kill_in_a_checkpoint(path: Path) -> None
     assert len(keys(copy)) == 20
 
 
+@pytest.mark.parametrize("has_reader", [True, False])
+@pytest.mark.parametrize("name", ["format_1.db", "format_2.db", "format_3.db", "format_4.db"])
+def test_the_own_log_is_applied_after_vacuum(path: Path, name: str, has_reader: bool) -> None:
+    """VACUUM moves the tables of a converted file to other pages."""
+    shutil.copy(HERE / name, path)
+    with (
+        closing(Store(str(path))) as store,
+        closing(open_shared(str(path))) as jobs,
+        closing(sqlite3.connect(path, isolation_level=None)) as reader,
+    ):
+        stored = store.keys()
+        for key in stored:
+            store.remove(key)
+        use(jobs, "first")
+        reader.execute("VACUUM")
+        if has_reader:
+            reader.execute("BEGIN")
+            reader.execute("SELECT * FROM uses").fetchall()
+        for number in range(20):
+            use(jobs, str(number))
+        jobs.checkpoint()
+        path = killed(path)
+    with closing(open_shared(str(path))) as jobs:
+        assert jobs.execute("SELECT count(*) FROM uses").fetchall() == [(21,)]
+        assert jobs.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_own_log_is_applied_whatever_other_programs_do(path: Path, seed: int) -> None:
+    choices = random.Random(seed)
+    shutil.copy(HERE / "format_2.db", path)
+    with (
+        closing(Store(str(path))) as store,
+        closing(sqlite3.connect(path, isolation_level=None)) as reader,
+        closing(sqlite3.connect(path, isolation_level=None, timeout=0)) as shell,
+    ):
+        for number in range(15):
+            store.put(str(number % 4), LWW(number + 1, choices.randbytes(choices.choice([1, 700_000]))))
+            if choices.random() < 0.3:
+                reader.execute("COMMIT" if reader.in_transaction else "BEGIN")
+                reader.execute("SELECT count(*) FROM parts").fetchall()
+            statements = ["VACUUM", "PRAGMA wal_checkpoint", "PRAGMA wal_checkpoint(TRUNCATE)", "SELECT 1"]
+            shell.execute(choices.choice(statements)).fetchall()
+            copy = killed(path)
+            with closing(Store(str(copy))) as restarted:
+                assert restarted.get(str(number % 4)) == store.get(str(number % 4))
+            shutil.rmtree(copy.parent)
+
+
+def assert_refused(path: Path, open: Callable[[str], object] = Store) -> None:
+    files = path, Path(f"{path}-wal")
+    before = [file.read_bytes() if file.exists() else b"" for file in files]
+    for _ in range(2):
+        with pytest.raises(KvsError, match=r"-wal does not belong to .*ray-sched restore"):
+            open(str(path))
+    assert [file.read_bytes() if file.exists() else b"" for file in files] == before
+
+
 @pytest.mark.parametrize("opens_first", [Store, open_shared])
-@pytest.mark.parametrize("copy", ["earlier", "later", "other", "format_2.db", "missing"])
-def test_a_foreign_log_is_set_aside(path: Path, copy: str, opens_first: type[Store]) -> None:
+@pytest.mark.parametrize(
+    "copy", ["stopped", "earlier", "later", "other", "format_2.db", "format_3.db", "missing"]
+)
+def test_a_foreign_log_is_refused(path: Path, copy: str, opens_first: type[Store]) -> None:
     folder = path.parent
-    shutil.copy(HERE / "format_2.db", folder)
-    Store(str(folder / "other")).close()
+    for name in ("format_2.db", "format_3.db"):
+        shutil.copy(HERE / name, folder)
+    for file in (path, folder / "other"):
+        Store(str(file)).close()
+    shutil.copy(path, folder / "stopped")
     with closing(Store(str(path))) as store, closing(open_shared(str(path))) as jobs:
         store.put("first", LWW(1, b"v"))
         jobs.checkpoint()
         shutil.copy(path, folder / "earlier")
-        store.put("second", LWW(1, bytes(50_000)))
-        jobs.checkpoint()
+        store.put("second", LWW(1, bytes(3_000_000)))  # SQLite makes a checkpoint
         use(jobs, "only the other writer is in the log")
         target = killed(path)
         store.put("third", LWW(1, b"v"))
     shutil.copy(path, folder / "later")
-    log = Path(f"{target}-wal").read_bytes()
-    target.unlink()
+    target.rename(folder / "real")
     if copy != "missing":
         shutil.copy(folder / copy, target)
-    opens_first(str(target)).close()
-    assert keys(target) == keys(folder / copy)
-    assert beside(target)[-1] == "-wal.foreign-1"
-    assert Path(f"{target}-wal.foreign-1").read_bytes() == log
+    assert_refused(target, opens_first)
+    (folder / "real").replace(target)
+    assert keys(target) == {"first", "second"}
 
 
-@pytest.mark.parametrize("name", ["format_1.db", "format_2.db"])
+def test_a_copy_of_the_stopped_store_does_not_get_the_next_log(path: Path) -> None:
+    Store(str(path)).close()
+    stopped = path.read_bytes()
+    with closing(Store(str(path))) as store:
+        store.put("by mistake", LWW(1, b"v"))
+        path = killed(path)
+    path.write_bytes(stopped)
+    assert_refused(path)
+
+
+def test_a_store_goes_on_after_its_folder_was_removed(tmp_path: Path) -> None:
+    """That of a group without `kvs.path` is in the folder for temporary files."""
+    (folder := tmp_path / "runtime").mkdir()
+    with closing(Store(str(folder / "store.db"), scratch=True)) as store:
+        shutil.rmtree(folder)
+        store.put("key", value := LWW(1, bytes(3_000_000)))
+        assert store.get("key") == value
+
+
+DIE_IN_A_COMMIT = """
+import os, sqlite3, sys
+file = sqlite3.connect(sys.argv[1], isolation_level=None)
+file.execute("PRAGMA cache_size=1")
+file.execute("BEGIN")
+file.execute("CREATE TABLE unfinished AS SELECT zeroblob(100000)")
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("backs_up_first", [False, True])
+def test_a_backup_opens_after_a_kill_that_has_left_a_journal(path: Path, backs_up_first: bool) -> None:
+    """A new file or a backup has a `-journal` for a moment, while SQLite switches it to a log."""
+    original = Path(shutil.copy(HERE / "format_3.db", path.parent))
+    write_backup(str(original), str(path))
+    subprocess.run([sys.executable, "-c", DIE_IN_A_COMMIT, str(path)], check=True)
+    assert beside(path) == ["-journal"]
+    if backs_up_first:
+        write_backup(str(path), str(path.with_name("copy")))
+    assert (keys(path), beside(path)) == (keys(original), [])
+
+
+def test_a_new_file_opens_after_a_kill_that_has_left_a_journal(path: Path) -> None:
+    subprocess.run([sys.executable, "-c", DIE_IN_A_COMMIT, str(path)], check=True)
+    assert beside(path) == ["-journal"]
+    assert (keys(path), beside(path)) == (set(), [])
+
+
+@pytest.mark.parametrize("name", ["format_1.db", "format_2.db", "format_3.db"])
 @pytest.mark.parametrize("is_own", [True, False])
 def test_a_log_of_an_earlier_format_is_applied_if_it_fits(path: Path, name: str, is_own: bool) -> None:
     shutil.copy(HERE / name, path)
@@ -175,10 +287,11 @@ def test_a_log_of_an_earlier_format_is_applied_if_it_fits(path: Path, name: str,
             if number == 40:
                 old.execute("PRAGMA wal_checkpoint").fetchall()
         target = killed(path)
-    if not is_own:
+    if is_own:
+        assert (sum(key.startswith("new ") for key in keys(target)), beside(target)) == (50, [])
+    else:
         shutil.copy(HERE / name, target)
-    assert sum(key.startswith("new ") for key in keys(target)) == (50 if is_own else 0)
-    assert beside(target) == ([] if is_own else ["-wal.foreign-1"])
+        assert_refused(target)
 
 
 @pytest.mark.parametrize(
