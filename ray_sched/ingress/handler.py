@@ -46,7 +46,7 @@ from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
-from ray_sched.journal.journal_file import Journal
+from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import SMALL_BYTES, PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields
@@ -85,7 +85,7 @@ class Outside(JobOutside, Protocol):
 
 
 class Files(NamedTuple):
-    journal: Journal
+    journal: StoreJournal
     programs: PendingRecords[Program]
     earlier: dict[str, Path]
     """See `earlier_files.py`."""
@@ -97,7 +97,8 @@ class Files(NamedTuple):
         """Raises OSError."""
         jobs = JobFile(config.kvs.path or str(path_of(SCRATCH_FILE)), is_durable=bool(config.kvs.path))
         earlier = {name: path_of(name) for name in earlier_files.NAMES}
-        return cls(Journal(path_of("table")), PendingRecords(path_of("programs"), Program), earlier, jobs)
+        journal = StoreJournal(path_of("table"), jobs)
+        return cls(journal, PendingRecords(path_of("programs"), Program), earlier, jobs)
 
 
 class CallHandler:
@@ -226,7 +227,8 @@ class CallHandler:
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
-        if records := self.owner.table.records:
+        records = self.owner.table.records
+        if records or self._files.journal.is_behind:
             for event, ids, _, detail, _ in records if self._debug else ():
                 for id in ids if event in (SEND, HAND_OVER) else ():
                     executors = ",".join("{}:{}".format(*address) for address in detail[0])

@@ -15,7 +15,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.catalog.registry import GENERATED_MARK
@@ -23,8 +23,10 @@ from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.errors import KvsError
 from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
-from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared
+from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
+
+T = TypeVar("T")
 
 _DUE: Final = "max(due_at, accepted_at)"
 _COUNT: Final = "UPDATE job_counts SET jobs = jobs {} 1 WHERE state = {}.state;"
@@ -55,6 +57,7 @@ CREATE TABLE IF NOT EXISTS schedules (
 CREATE TABLE IF NOT EXISTS limits (name TEXT PRIMARY KEY, concurrency INTEGER, rate INTEGER, window_s REAL);
 CREATE TABLE IF NOT EXISTS limit_starts (name TEXT, attempt TEXT, unix_s REAL);
 CREATE INDEX IF NOT EXISTS limit_starts_by_time ON limit_starts (name, unix_s);
+CREATE TABLE IF NOT EXISTS job_stamp (id INTEGER PRIMARY KEY, start TEXT, commits INTEGER);
 CREATE TABLE IF NOT EXISTS uses (
     key TEXT, program TEXT, unix_s REAL, PRIMARY KEY (key, program)
 ) WITHOUT ROWID;
@@ -67,15 +70,31 @@ _UPDATES: Final = ", ".join(
     for name in Row._fields[Row._fields.index("key_scope") :]
     if name != "accepted_at"
 )
-ROWS_AT_ONCE: Final = 50
-"""In one statement. Each statement has to win the GIL back from the loop, and may have 999 parameters."""
-IDS_AT_ONCE: Final = 500
+MAX_PARAMETERS: Final = 999
+"""Of one statement, before SQLite 3.32."""
+ROWS_AT_ONCE: Final = MAX_PARAMETERS // len(Row._fields)
+"""In one statement. Each statement has to win the GIL back from the loop."""
+IDS_AT_ONCE: Final = MAX_PARAMETERS // 2
 EXPIRED_AT_ONCE: Final = 2000
 MAX_PAGE: Final = 1000
 MAX_PAGE_BYTES: Final = 1 << 23
 USES_KEPT_S: Final = 86_400.0
 ROOM_BYTES: Final = RESERVE_BYTES + (1 << 20)
 """New jobs leave so much of the disk to the jobs that are accepted, and to their results."""
+
+
+class Stamp(NamedTuple):
+    """Names a durable file and the state of its jobs. The defaults stand for all files that are not."""
+
+    inode: int = 0
+    start: str = ""
+    """Random for each `JobFile.open`. Empty until the first commit."""
+    commits: int = 0
+    """Since that start."""
+
+    def follows(self, earlier: Stamp) -> bool:
+        """Return whether this is the same file, in that state or a later one of the same start."""
+        return (self.inode, self.start) == (earlier.inode, earlier.start) and self.commits >= earlier.commits
 
 
 class JobFile:
@@ -86,6 +105,8 @@ class JobFile:
         self.is_durable = is_durable
         self._connections: list[SharedConnection] = []
         self._log = -1
+        self.stamps: tuple[Stamp, ...] = (Stamp(),)
+        """The file's stamp. Until the first commit, the one of this start follows."""
 
     @property
     def is_open(self) -> bool:
@@ -98,13 +119,16 @@ class JobFile:
                 for _ in range(3):
                     self._connections.append(self._connect())
                 self._reader, self._writer, self._lister = self._connections
-                if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_counts'"):  # it may be full
+                if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_stamp'"):  # it may be full
                     with self._writer.transaction():
                         for statement in TABLES:
                             self._writer.execute(statement)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
-                    _sync_folder(os.path.dirname(self.path))
+                    sync_folder(os.path.dirname(self.path))
+                    inode = os.stat(self.path).st_ino
+                    found = self._read("SELECT start, commits FROM job_stamp") or [("", 0)]
+                    self.stamps = Stamp(inode, *found[0]), Stamp(inode, os.urandom(8).hex())
         except KvsError:
             self.close()
             raise
@@ -136,7 +160,7 @@ class JobFile:
         except (sqlite3.Error, OSError, OverflowError) as error:
             if "disk is full" in str(error):
                 raise self._full() from error
-            raise KvsError(f"jobs cannot be kept in {self.path}: {error}; is its disk full?") from error
+            raise KvsError(f"jobs cannot be kept in {self.path}: {error}") from error
 
     def _full(self) -> KvsError:
         return KvsError(f"the disk of {self.path} is full: make room there, and try again")
@@ -151,7 +175,7 @@ class JobFile:
         return [*map(Row._make, self._read(f"SELECT {_COLUMNS} FROM jobs {condition}", *parameters))]
 
     def by_ids(self, ids: Sequence[str]) -> list[Row]:
-        chunks = (ids[start : start + IDS_AT_ONCE] for start in range(0, len(ids), IDS_AT_ONCE))
+        chunks = _chunks(ids, IDS_AT_ONCE)
         return [row for some in chunks for row in self._rows(f"WHERE id IN {_marks(len(some))}", *some)]
 
     def by_key(self, key: str, scope: str | None) -> Row | None:
@@ -218,11 +242,13 @@ class JobFile:
 
     def commit(self, changes: Commit) -> None:
         """Write all changes or none."""
+        inode, start, commits = self.stamps[-1]
         with self._transaction() as writer:
+            if self.is_durable:
+                writer.execute("INSERT OR REPLACE INTO job_stamp VALUES (0, ?, ?)", (start, commits + 1))
             if changes.removed:
                 writer.executemany("DELETE FROM jobs WHERE id = ?", [(id,) for id in changes.removed])
-            for start in range(0, len(changes.rows), ROWS_AT_ONCE):
-                rows = changes.rows[start : start + ROWS_AT_ONCE]
+            for rows in _chunks(changes.rows, ROWS_AT_ONCE):
                 writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
             for name, row in changes.schedules.items():
                 if row is None:
@@ -238,8 +264,9 @@ class JobFile:
             if changes.uses:
                 uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
                 writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
-        if self.is_durable:  # as `synchronous=FULL` would, but without keeping the store from writing
-            with self._as_kvs_error():
+        if self.is_durable:
+            self.stamps = (Stamp(inode, start, commits + 1),)
+            with self._as_kvs_error():  # as `synchronous=FULL` would, but the store can write meanwhile
                 os.fdatasync(self._log)
 
     def remove_expired(self, unix_s: float) -> bool:
@@ -252,8 +279,7 @@ class JobFile:
         """Keep the uses of these programs, and delete those of others after `USES_KEPT_S`."""
         with self._transaction() as writer:
             users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
-            for start in range(0, len(kept := [*users & programs]), IDS_AT_ONCE):
-                some = kept[start : start + IDS_AT_ONCE]
+            for some in _chunks([*users & programs], IDS_AT_ONCE):
                 writer.execute(
                     f"UPDATE uses SET unix_s = ? WHERE program IN {_marks(len(some))}", [unix_s, *some]
                 )
@@ -275,13 +301,13 @@ class JobFile:
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
         """Return rows without inputs, headers and arguments, and `JobPage.next_page`."""
         most, order = min(request.limit or MAX_PAGE, MAX_PAGE), "<" if request.newest_first else ">"
-        function, ids = request.function, request.ids[:]
+        function, numbers = request.function, self._numbers_of(request.ids[:])
         optional: list[tuple[Any, str, list[Any]]] = [
             (True, "is_job AND (expires_at = 0 OR expires_at > ?)", [unix_s]),
             (request.state, "state = ?", [request.state]),
             (function, "(function = ? OR instr(function, ?) = 1)", [function, function + GENERATED_MARK]),
             (request.since, "max(accepted_at, ended_at) >= ?", [request.since]),
-            (ids, f"id IN {_marks(len(ids))}", ids),
+            (request.ids, f"number IN ({','.join(map(str, numbers))})", []),
             (request.page, f"number {order} ?", [request.page]),
         ]
         conditions = [each[1:] for each in optional if each[0]]
@@ -301,6 +327,15 @@ class JobFile:
                 last, size = number, size + len(rows[-1].answer)
         return rows, 0
 
+    def _numbers_of(self, ids: Sequence[str]) -> list[int]:
+        """Return the numbers of these rows. Unlike ids, they need no parameters in a statement."""
+        numbers: list[int] = []
+        with self._as_kvs_error():
+            for some in _chunks(ids, IDS_AT_ONCE):
+                found = self._lister.execute(f"SELECT number FROM jobs WHERE id IN {_marks(len(some))}", some)
+                numbers += [number for (number,) in found]
+        return numbers
+
 
 _OLD_STARTS: Final = (
     "DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - (SELECT window_s FROM limits WHERE name = ?1)"
@@ -311,6 +346,10 @@ _EXPIRED: Final = (
 )
 
 
+def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
 def _marks(count: int) -> str:
     return f"({','.join('?' * count)})"
 
@@ -319,11 +358,3 @@ def _marks(count: int) -> str:
 def _upsert(count: int) -> str:
     values = ",".join([_marks(len(Row._fields))] * count)
     return f"INSERT INTO jobs ({_COLUMNS}) VALUES {values} ON CONFLICT (id) DO UPDATE SET {_UPDATES}"
-
-
-def _sync_folder(path: str) -> None:
-    folder = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)

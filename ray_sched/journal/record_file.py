@@ -15,6 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from ray_sched.journal.runtime_folder import make_again
+
 Record = TypeVar("Record", bound=tuple[Any, ...])
 
 LENGTH_BYTES: Final = 4
@@ -35,6 +37,10 @@ class RecordFile:
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
         self._end = max((end for _, end, _ in read(self._map)), default=0)
+
+    def is_removed(self) -> bool:
+        """Return whether the next process would miss the file. `replaced_by` makes it again."""
+        return not os.path.exists(self.path)
 
     def content(self, start: int = LENGTH_BYTES) -> bytes:
         """Return a copy of the records from this position on, for `read`."""
@@ -65,6 +71,7 @@ class RecordFile:
         It has room for `more` bytes, and for as many again. Raises OSError, and changes nothing then.
         """
         needed = more + sum(map(len, records)) + LENGTH_BYTES * (len(records) + 2)
+        make_again(self.path.parent)
         path = self.path.with_name(f"{self.path.name}.new")
         path.unlink(missing_ok=True)
         try:
@@ -120,6 +127,7 @@ class PendingRecords(Generic[Record]):
         self._lock = threading.Lock()
         self._file = RecordFile(path, SMALL_BYTES)
         self._kind = kind
+        self._is_closed = False
         self._starts: dict[int, int] = {}
         for start, _, value in read(self._file.content()):
             with suppress(TypeError):
@@ -136,6 +144,13 @@ class PendingRecords(Generic[Record]):
                 start = self._file.append(body)
                 assert start is not None
             self._starts[number] = start
+        self.renew()
+
+    def renew(self) -> None:
+        """Write the file again if it was removed, as far as there is room."""
+        with self._lock, suppress(OSError):
+            if not self._is_closed and self._file.is_removed():
+                self._rewrite(0)
 
     def remove(self, *numbers: int) -> None:
         """Remove records if they are still there."""
@@ -155,6 +170,7 @@ class PendingRecords(Generic[Record]):
     def close(self, forget: bool = False) -> None:
         """Close the file. Delete it if it has no records, or with `forget`. May be called again."""
         with self._lock:
+            self._is_closed = True
             self._file.close()
             if forget or not self._starts:
                 self._file.path.unlink(missing_ok=True)

@@ -1,13 +1,19 @@
-"""The folder for files that outlive a process, but not the machine's next start."""
+"""The folder for files that outlive a process, but not the machine's next start.
+
+It may be removed at any time. Whoever needs it makes it again, with its own files.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import glob
 import os
 import re
 import shutil
 import stat
 import tempfile
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +25,9 @@ from ray_sched.errors import ConfigError
 
 SCRATCH_FILE: Final = "kvs.scratch"
 """Has the store and the jobs of a group without `kvs.path`."""
+_locked: dict[Path, int] = {}
+"""The descriptors of the folders that this process keeps from ageing."""
+_locking = threading.Lock()
 
 
 def runtime_file(config: Config, name: str) -> Path:
@@ -48,7 +57,29 @@ def runtime_folder(configured: str = "") -> Path:
         raise ConfigError(
             f"executor.runtime_dir: others may write to {folder}; use chmod go-w, or choose another one"
         )
+    keep_from_ageing(folder)
     return folder
+
+
+def make_again(folder: Path) -> None:
+    """As `runtime_folder`, for one that may have been removed. Raises OSError."""
+    try:
+        runtime_folder(str(folder.absolute()))
+    except ConfigError as error:
+        raise OSError(str(error)) from error
+
+
+def keep_from_ageing(folder: Path) -> None:
+    """Lock a folder while this process lives: `systemd-tmpfiles` removes no old files below a locked one.
+
+    A file's age does not show whether it is in use: a write to mapped memory need not change it.
+    """
+    with _locking, contextlib.suppress(OSError):  # the next call tries again
+        for path in [path for path, file in _locked.items() if not os.fstat(file).st_nlink]:
+            os.close(_locked.pop(path))
+        if folder not in _locked:
+            _locked[folder] = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+        fcntl.flock(_locked[folder], fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
 def remove_files(config: Config) -> None:

@@ -50,7 +50,7 @@ class _Killed(BaseException):
 class Journal:
     """As the real one. `table` is what a new process would restore from it."""
 
-    is_complete, size = True, 0
+    is_complete, is_behind, size = True, False, 0
 
     def __init__(self, ingress: Ingress) -> None:
         self.snapshot: Callable[[], Iterable[Any]] = tuple

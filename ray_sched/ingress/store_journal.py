@@ -1,0 +1,100 @@
+"""The Ingress's journal, which names the store that its calls belong to.
+
+With another store, such as a restored copy, a job of the journal would run there, and again from its row in
+the real one. A copy has the same content as its original, so the name is a `Stamp` that changes with each
+commit of jobs. The journal has the latest one before the commit's replies leave.
+
+A journal of another store is kept under that store's name, until a group starts with it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from ray_sched.core.jobs.rows import Commit
+from ray_sched.errors import KvsError
+from ray_sched.ingress.job_file import JobFile, Stamp
+from ray_sched.journal.journal_file import Journal, records_in
+
+log = logging.getLogger(__name__)
+
+
+class StoreJournal(Journal):
+    """Its records are lists. Tuples among them in the file are `JobFile.stamps`."""
+
+    def __init__(self, path: Path, jobs: JobFile) -> None:
+        """Open `jobs` before the first use. Raises OSError."""
+        super().__init__(path)
+        self._jobs = jobs
+        self._written = jobs.stamps
+        self._has_begun = False
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether `append` has something to write, even without records."""
+        return self._has_begun and self._written is not self._jobs.stamps
+
+    def records(self) -> Iterable[Any]:
+        """Return the records that belong to the store. Call `rewrite` next. Raises OSError."""
+        stamps, records = _split(super().records())
+        if records and self._is_own(stamps):
+            return records
+        own = self._path_for(self._jobs.stamps[0])
+        if records:
+            log.warning("the calls in %s are those of another store, and do not go on here", self.path)
+            if stamps and stamps[-1].start:
+                self.path.replace(self._path_for(stamps[-1]))
+                self._open_again()
+        with contextlib.suppress(FileNotFoundError):
+            stamps, records = _split(records_in(own.read_bytes()))
+            if self._is_own(stamps):
+                own.replace(self.path)
+                self._open_again()
+                return records
+        return ()
+
+    def _is_own(self, stamps: list[Stamp]) -> bool:
+        found = self._jobs.stamps[0]
+        if not stamps:  # an earlier version wrote it, so no later one has used its store
+            return not found.start
+        return any(found.follows(stamp) for stamp in stamps)
+
+    def _path_for(self, stamp: Stamp) -> Path:
+        return self.path.with_name(f"{self.path.name}.of-{stamp.start}")
+
+    def append(self, record: Any) -> None:
+        if record:
+            super().append(record)
+        if self.is_behind:
+            super().append(self._stamps_record())
+
+    def rewrite(self) -> None:
+        is_first, self._has_begun = not self._has_begun, True
+        super().rewrite()
+        if is_first and self._jobs.is_durable:
+            # From now on, no copy from before this start is taken for the store.
+            with contextlib.suppress(KvsError):  # the next commit does the same
+                self._jobs.commit(Commit())
+            self.append([])
+
+    def _all_records(self) -> Iterable[Any]:
+        return self._stamps_record(), *super()._all_records()
+
+    def _stamps_record(self) -> tuple[Any, ...]:
+        self._written = self._jobs.stamps
+        return tuple(map(tuple, self._written))
+
+
+def _split(all_records: Iterable[Any]) -> tuple[list[Stamp], list[Any]]:
+    """Return the latest stamps, and the other records."""
+    stamps, records = (), []
+    for record in all_records:
+        if isinstance(record, tuple):
+            stamps = record
+        else:
+            records.append(record)
+    return [*map(Stamp._make, stamps)], records
