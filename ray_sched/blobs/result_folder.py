@@ -7,6 +7,7 @@ Executors, and programs with unread results, lock the folder. The last of them r
 from __future__ import annotations
 
 import contextlib
+import errno
 import glob
 import os
 import shutil
@@ -60,7 +61,7 @@ class ResultFolder:
                 if other != path and time.time() - os.stat(f"{other}/{_USERS}").st_mtime > ABANDONED_S:
                     cls(other).close()
         while True:
-            os.makedirs(path, 0o700, exist_ok=True)
+            Path(path).mkdir(0o700, exist_ok=True)
             with contextlib.suppress(FileNotFoundError):
                 os.close(os.open(f"{path}/{_USERS}", os.O_CREAT | os.O_RDONLY, 0o600))
                 folder = cls(path)
@@ -95,13 +96,18 @@ class ResultFolder:
         if not (fits := self._fits(size)):
             shared_files.free_spare()
         if fits or self._fits(size):
-            with shared_files.new_file(path) as (file, _):
-                if os.fstat(file).st_size > 2 * size:  # it was a spare file
-                    os.ftruncate(file, size)
-                write(file)
-            return
+            try:
+                with shared_files.new_file(path) as (file, _):
+                    if os.fstat(file).st_size > 2 * size:  # it was a spare file
+                        os.ftruncate(file, size)
+                    write(file)
+                return
+            except OSError as error:
+                if error.errno != errno.ENOSPC:  # another process may have taken the room
+                    raise
         disk = os.readlink(f"{self._path}/{_DISK}")
-        os.makedirs(disk, 0o700, exist_ok=True)
+        for each in (os.path.dirname(disk), disk):  # `makedirs` gives its mode only to the last folder
+            os.makedirs(each, 0o700, exist_ok=True)
         with shared_files.new_file(f"{disk}/{name}", reuses=()) as (file, _):
             write(file)
         with contextlib.suppress(FileExistsError):

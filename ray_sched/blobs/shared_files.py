@@ -66,6 +66,11 @@ HEAD: Final = struct.Struct("=QQ")
 _numbers = itertools.count(1)
 _own_mark = ("", -1)
 """This process's mark, and the file that it has locked. A fork has its parent's, until it needs its own."""
+_marking = threading.Lock()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_marking.acquire, after_in_parent=_marking.release, after_in_child=_marking.release
+    )
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _writable: OrderedDict[int, mmap.mmap] = OrderedDict()
 """Mappings for writing, by inode."""
@@ -126,12 +131,19 @@ def _is_alive(path: Path, mark: str) -> bool:
 
 
 def _new_name() -> str:
-    """Return a name that no file ever had."""
+    """Return a name that no file ever had. Make the folder and the mark again if they were removed."""
     global _own_mark
-    if not _own_mark[0].startswith(f"{os.getpid()}-"):
-        mark = f"{os.getpid()}-{os.urandom(8).hex()}"
-        _own_mark = mark, _lock(f"{folder()}/.{mark}")
-    return f"{_own_mark[0]}-{next(_numbers)}"
+    with _marking:
+        mark, locked = _own_mark
+        if not mark.startswith(f"{os.getpid()}-"):
+            mark, locked = f"{os.getpid()}-{os.urandom(8).hex()}", -1
+        if not os.path.exists(f"{folder()}/.{mark}"):  # systemd removes shared memory at a logout
+            if locked >= 0:
+                os.close(locked)
+            folder.cache_clear()
+            path = folder()
+            _own_mark = mark, -1 if path is None else _lock(f"{path}/.{mark}")
+    return f"{mark}-{next(_numbers)}"
 
 
 def _lock(path: str) -> int:
@@ -458,13 +470,6 @@ def free_spare() -> None:
 
 def remove_spare() -> None:
     """Remove old spare files, and those that are too many. Executors call this periodically."""
-    global _own_mark
-    path = folder()
-    if path is not None and not path.exists():  # systemd removes shared memory when its user logs out
-        folder.cache_clear()
-        (_, locked), _own_mark = _own_mark, ("", -1)
-        if locked >= 0:
-            os.close(locked)
     for removed in _writable.keys() - {file.inode() for file in _files()}:
         _writable.pop(removed, None)  # the mapping would keep its memory
     now, kept = time.time(), 0

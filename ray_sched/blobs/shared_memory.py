@@ -53,8 +53,17 @@ class NearMark:
     """
 
     def __init__(self, address: str) -> None:
-        self._path = _mark_path(address)
+        self._address = address
+        self._path = ""
         self._file: int | None = None
+        self.renew()
+
+    def renew(self) -> None:
+        """Create the file if it is missing."""
+        if os.path.exists(self._path):
+            return
+        self.remove()
+        self._path = _mark_path(self._address)
         with contextlib.suppress(OSError):  # without the mark, large values travel as between machines
             self._file = os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600)
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections import deque
@@ -34,7 +35,7 @@ from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
-from ray_sched.journal.runtime_folder import runtime_file, runtime_folder
+from ray_sched.journal.runtime_folder import make_again, runtime_file, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
@@ -222,6 +223,14 @@ class Components:
             unlocked=self.unlocked,
         )
         self.library.completed = self.runner.completed
+
+    def renew_files(self) -> None:
+        """Make the runtime folder again if it was removed, with the files that the next process needs."""
+        with contextlib.suppress(OSError):  # the next call tries again
+            make_again(self._guarded_path.parent)
+            self.unfinished.renew()
+            if self.programs is not None and not self._guarded_path.exists() and not self._closing.locked():
+                previous_process.take_over(self._guarded_path)
 
     def _on_async_change(self) -> None:
         self.reports.status()

@@ -306,6 +306,7 @@ class IngressLoop:
                 if now >= next_tick:
                     calls.tick(now)
                     self._writer.retry()
+                    self._near.renew()
                     calls.flush(now)
                     next_tick = now + self._config.constants.heartbeat_s
                 if now >= next_flush:

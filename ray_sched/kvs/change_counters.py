@@ -2,6 +2,9 @@
 
 The embedded store counts the changes of its keys in shared memory. Many keys share a counter, so a key whose
 counter is the same as before has not changed.
+
+The file of the counters may be removed at any time, and the next store cannot reach a removed file. So
+counters count only while their file has its name. The store makes a removed file again, with a new number.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import contextlib
 import mmap
 import os
 import random
+import time
 import zlib
 from typing import Final
 
@@ -17,6 +21,8 @@ from ray_sched.blobs.shared_memory import address_path
 
 COUNTERS: Final = 1 << 14
 BYTES: Final = 8 * (COUNTERS + 1)
+RENEW_S: Final = 1.0
+_NO_COUNTERS: Final = memoryview(bytes(BYTES)).cast("Q")
 
 Count = tuple[int, int]
 """The store's id, and its count of changes."""
@@ -27,9 +33,23 @@ class ChangeCounters:
 
     def __init__(self, ip: str, *, is_store: bool = False) -> None:
         self._is_store = is_store
+        self._ip = ip
         self._path = address_path("changes", ip)
-        self._counters = memoryview(bytes(BYTES)).cast("Q")
-        if is_store and self._path:
+        self._counters = _NO_COUNTERS
+        self._inode = 0
+        self._renew_at = 0.0
+        if is_store:
+            self.renew()
+
+    def renew(self) -> None:
+        """Create the store's file if it is missing. Call this often: it looks only once in `RENEW_S`."""
+        now = time.monotonic()
+        if now < self._renew_at:
+            return
+        self._renew_at = now + RENEW_S
+        if not self._has_file():
+            self._counters, self._inode = _NO_COUNTERS, 0
+            self._path = address_path("changes", self._ip)
             with contextlib.suppress(OSError):  # without memory for them, others ask the store
                 self._create()
 
@@ -41,14 +61,21 @@ class ChangeCounters:
     def count(self, key: str) -> Count | None:
         """Return the key's count. It is the same later if the key has not changed. None if no store counts
         here."""
-        if not self._counters[0]:
+        if not self._counters[0] or not self._has_file():
             self._open()
-        store = self._counters[0]
-        return (store, self._counters[_counter(key)]) if store else None
+        counters = self._counters
+        store = counters[0]
+        return (store, counters[_counter(key)]) if store else None
+
+    def _has_file(self) -> bool:
+        try:
+            return os.stat(self._path).st_ino == self._inode
+        except OSError:
+            return False
 
     def close(self) -> None:
         """End the counting."""
-        if self._is_store and self._path:
+        if self._is_store and not self._counters.readonly:
             self._counters[0] = 0
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._path)
@@ -60,6 +87,7 @@ class ChangeCounters:
             # Without memory behind it, the first access to a mapping would end the process (SIGBUS).
             os.posix_fallocate(file, 0, BYTES)
             self._counters = memoryview(mmap.mmap(file, BYTES)).cast("Q")
+            self._inode = os.fstat(file).st_ino
         except OSError:
             os.unlink(self._path)
             raise
@@ -68,11 +96,14 @@ class ChangeCounters:
         self._counters[0] = random.SystemRandom().getrandbits(63) | 1
 
     def _open(self) -> None:
+        self._counters = _NO_COUNTERS
         with contextlib.suppress(OSError, ValueError):
             file = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                if os.fstat(file).st_blocks * 512 >= BYTES:
+                status = os.fstat(file)
+                if status.st_blocks * 512 >= BYTES:
                     self._counters = memoryview(mmap.mmap(file, BYTES, access=mmap.ACCESS_READ)).cast("Q")
+                    self._inode = status.st_ino
             finally:
                 os.close(file)
 

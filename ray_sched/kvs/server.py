@@ -158,6 +158,7 @@ class KvsServer:
             while not self._stopping:
                 left_s = max(0.0, self._waits[0][0] - time.monotonic()) if self._waits else None
                 ready, _ = readiness.wait(0.0 if self._clean_up() else left_s)
+                self._changes.renew()
                 for socket in routing:
                     if socket in ready:
                         self._answer(clients, self._name_servers, receive_batch(socket))

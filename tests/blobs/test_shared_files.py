@@ -96,8 +96,6 @@ def test_the_folder_is_made_again_if_somebody_removed_it(
     try:
         assert write(np.zeros(100_000))
         shutil.rmtree(tmp_path / "values")
-        assert write(np.zeros(100_000)) == ""
-        shared_files.remove_spare()
         assert write(np.zeros(100_000))
     finally:
         shared_files.folder.cache_clear()

@@ -1,4 +1,4 @@
-"""Shared memory that is full, or that containers share: values stay right.
+"""Shared memory that is full or removed, or that containers share: values stay right.
 
 Each part runs in namespaces of its own, as a container does.
 """
@@ -6,8 +6,10 @@ Each part runs in namespaces of its own, as a container does.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,11 +20,14 @@ import pytest
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import NearMark, is_near, shared_folder
 from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.kvs import change_counters
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.wire import answer_forms
+from tests.executor.bench import Bench
 
 IP = "127.0.0.1"
 CONTAINER = ["unshare", "--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc"]
@@ -67,6 +72,71 @@ def use_full_memory() -> None:
         mark = NearMark(f"tcp://{IP}:5000")
         assert is_near(f"tcp://{IP}:5000")
         mark.remove()
+
+
+@pytest.mark.parametrize("action", ["restart_the_store", "use_removed_memory"])
+def test_removed_memory_costs_only_time(action: str) -> None:
+    subprocess.run(in_container(action, "mount -t tmpfs tmpfs /dev/shm;"), check=True)
+
+
+def log_out() -> None:
+    """Do what systemd's `RemoveIPC` does."""
+    shutil.rmtree(f"/dev/shm/ray_sched-{os.getuid()}")
+
+
+def restart_the_store() -> None:
+    killed = ChangeCounters(IP, is_store=True)
+    counters = ChangeCounters(IP)
+    before = counters.count("key")
+    assert before is not None and before == killed.count("key")
+    log_out()
+    following = ChangeCounters(IP, is_store=True)
+    following.add("key")
+    assert counters.count("key") == following.count("key") != before
+
+
+def use_removed_memory() -> None:
+    change_counters.RENEW_S = 0.0  # type: ignore[misc]
+    server = KvsServer(IP, Store(""))
+    server.start()
+    counters, mark = ChangeCounters(IP), NearMark(f"tcp://{IP}:5000")
+    with KvsClient(IP, IP) as client:
+        cache = ValueCache(client, IP, 1 << 30, 0.0, counters)
+        for content in (b"1" * 100_000, b"2" * 100_000):
+            client.put_bytes("key", content)
+            lattice = cache.get_many({"key": True})["key"]
+            assert isinstance(lattice, LWW) and lattice.value == content
+            assert counters.count("key") is not None
+            log_out()
+            assert counters.count("key") is None
+            cache.keep("key", lattice, content)
+            assert cache.keys() == ["key"] and shared_folder() is not None
+            assert shared_files.read(shared_files.write(content)) == content
+            mark.renew()
+            assert is_near(f"tcp://{IP}:5000")
+    server.stop()
+
+
+def test_the_program_hears_that_large_results_have_no_room(tmp_path: Path) -> None:
+    mount = f"for each in /dev/shm {tmp_path}; do mount -t tmpfs -o size=1m tmpfs $each; done;"
+    mount += f"export RESULTS={tmp_path}/results;"
+    done = subprocess.run(
+        in_container("fill_both_folders", mount), capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("pass through the scheduler") == 1
+
+
+def fill_both_folders() -> None:
+    with tempfile.TemporaryDirectory() as folder, Bench(IP, Path(folder), "ingress") as bench:
+        bench.start(config=bench.config.replace(**{"executor.result_dir": os.environ["RESULTS"]}))
+        bench.register("random", lambda library, size: os.urandom(size))
+        ingress, fields = bench.ingress, {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "prints": 30}
+        runs = [ingress.run("random", size, **fields) for size in (700_000, 2_000_000, 2_000_000)]
+        assert answer_forms.is_blob(ingress.outcome(runs[0]).value)
+        assert [len(ingress.result(run)) for run in runs[1:]] == [2_000_000] * 2
+        [line] = [line for run in runs for progress in ingress.progress[run] for line in progress.lines]
+        assert "2.0 MB cannot stay on its machine (No space left" in line and "executor.result_dir" in line
 
 
 def test_the_mark_of_a_process_that_has_ended_does_not_count() -> None:

@@ -62,7 +62,7 @@ def start(errors: Any, **options: Any) -> subprocess.Popen[bytes]:
 
 def _serve(folder: Path) -> None:
     archive = b""
-    functions = Functions(lambda key: None, None, LoadedPrograms(folder, lambda name: archive))
+    functions = Functions(lambda key: None, None, LoadedPrograms(folder / "programs", lambda name: archive))
     while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
         name, body, archive, arguments = pickle.load(sys.stdin.buffer)
         try:

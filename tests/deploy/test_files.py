@@ -132,8 +132,10 @@ def test_a_group_in_the_image_stops_before_docker_kills_it() -> None:
 
 
 def test_systemd_signals_only_the_main_process_and_waits_for_it() -> None:
-    unit = dict(re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/ray-sched.service").read_text(), re.MULTILINE))
-    variables = dict(pair.split("=") for pair in unit["Environment"].split())
+    lines = re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/ray-sched.service").read_text(), re.MULTILINE)
+    unit, variables = dict(lines), dict(value.split("=") for name, value in lines if name == "Environment")
+    runtime_dir = config_loading.load(None, variables, {}).executor.runtime_dir
+    assert runtime_dir.startswith(f"/var/lib/{unit['StateDirectory']}/")
     assert longest_stop_s(variables) + 10 <= int(unit["TimeoutStopSec"])
     assert (unit["KillMode"], unit["OOMPolicy"]) == ("mixed", "continue")
     assert f"--kvs-path /var/lib/{unit['StateDirectory']}/" in unit["ExecStart"]

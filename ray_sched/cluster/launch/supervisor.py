@@ -38,6 +38,7 @@ from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
+from ray_sched.journal.runtime_folder import keep_from_ageing
 from ray_sched.wire.sockets import refuses
 
 if TYPE_CHECKING:
@@ -142,6 +143,8 @@ def start_group(
 def _supervise(config: Config, drain_s: float, on_event: OnEvent) -> int:
     pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
+    if folder:
+        keep_from_ageing(Path(folder))
     entry = RunningGroup(
         config.host,
         config.group_name,

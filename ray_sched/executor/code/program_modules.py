@@ -8,12 +8,10 @@ time, and so do settings like `os.environ`. Only functions of one program run at
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import io
 import json
 import os
-import shutil
 import sys
 import tempfile
 import zipfile
@@ -29,6 +27,7 @@ from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.process.process_settings import ProgramSettings
+from ray_sched.journal.runtime_folder import make_again
 from ray_sched.serialization import own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -39,8 +38,11 @@ class LoadedProgram:
     """One version of a program. If it has modules, each run of it is a program of its own."""
 
     def __init__(self, files: Sources, folder: Path) -> None:
+        """Raises OSError."""
         self.folder = folder
         """Where the files are unpacked."""
+        self.files = files
+        self.unpack()
         self.settings = ProgramSettings()
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
@@ -48,6 +50,23 @@ class LoadedProgram:
         self.modules: dict[str, ModuleType] = {}
         """Its modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
+
+    def unpack(self) -> None:
+        """Write the files that are missing: each may be removed at any time. Raises OSError."""
+        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
+            missing = [name for name in archive.namelist() if not (self.folder / name).exists()]
+            if not missing:
+                return
+            make_again(self.folder.parent.parent)
+            self.folder.parent.mkdir(mode=0o700, exist_ok=True)
+            # Other executors may read or write the same files meanwhile.
+            with tempfile.TemporaryDirectory(dir=self.folder.parent) as draft:
+                for name in missing:
+                    written = Path(archive.extract(name, draft))
+                    target = self.folder / written.relative_to(draft)
+                    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    if written.is_file():
+                        written.replace(target)
 
 
 ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
@@ -57,7 +76,7 @@ class LoadedPrograms:
     """Only the thread that holds the executor's lock may use it.
 
     Args:
-        folder: Where programs are unpacked, for all executors of this machine.
+        folder: Where programs are unpacked, for all executors of this machine. It is in the runtime folder.
         fetch: Returns the archive that is stored under a name.
     """
 
@@ -88,24 +107,9 @@ class LoadedPrograms:
         program = self._known.get((digest, run)) or self._known.get((digest, ""))
         if program is None or (program.tops and program.files.run != run):
             archive = value.sources or self._fetch(value.program)
-            program = LoadedProgram(Sources(digest, archive, run=run), self._unpacked(digest, archive))
+            program = LoadedProgram(Sources(digest, archive, run=run), self._folder / digest)
             self._known[digest, run if program.tops else ""] = program
         return program
-
-    def _unpacked(self, digest: str, archive: bytes) -> Path:
-        folder = self._folder / digest
-        if not folder.exists():
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            draft = tempfile.mkdtemp(dir=self._folder)
-            try:
-                with zipfile.ZipFile(io.BytesIO(archive)) as files:
-                    files.extractall(draft)
-                os.rename(draft, folder)
-            except OSError as error:
-                shutil.rmtree(draft, ignore_errors=True)
-                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # another executor was faster
-                    raise
-        return folder
 
     @property
     def state(self) -> ProcessState:
@@ -190,7 +194,13 @@ class LoadedPrograms:
         program, top = self.current, name.partition(".")[0]
         if program is None or top not in program.tops:
             return None
-        spec = PathFinder.find_spec(name, path or [str(program.folder)], target)
+        places = path or [str(program.folder)]
+        spec = PathFinder.find_spec(name, places, target)
+        if spec is None or spec.origin is None:  # without its `__init__.py`, a package has no origin
+            program.unpack()
+            for place in places:  # Python remembers what is missing
+                sys.path_importer_cache.pop(place, None)
+            spec = PathFinder.find_spec(name, places, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:
             original = Path(program.manifest.origins[top]) / Path(spec.loader.path).relative_to(
                 program.folder

@@ -81,6 +81,7 @@ class IoThread:
                 parts.reports.tick(now)
                 if now >= next_report:
                     next_report = now + constants.status_period_s
+                    parts.renew_files()
                     parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()

@@ -113,9 +113,11 @@ class Prints:
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""
         function = nesting.current()
-        if function is None or not function.requests or os.getpid() != self._pid:
-            return
-        request = function.requests[0]
+        if function is not None and function.requests and os.getpid() == self._pid:
+            self.write_for(function.requests[0], text)
+
+    def write_for(self, request: RunRequest, text: str) -> None:
+        """Add text to the lines of a call that has not ended."""
         with self._lock:
             if request not in self.open:
                 if len(self.open) >= MAX_OPEN:

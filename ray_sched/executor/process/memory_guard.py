@@ -63,10 +63,12 @@ def keep(folder: os.PathLike[str]) -> None:
     """Run a guard for the executors that have files in this folder and are in the control group of this
     process, whenever there is none. Never returns."""
     while True:
-        with open(os.path.join(folder, f"memory-guard-{_own_group_id()}"), "w") as lock:
+        # The folder may be removed. Executors make it again.
+        with suppress(OSError), open(os.path.join(folder, f"memory-guard-{_own_group_id()}"), "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # a guard has the lock until it ends
-            command = [sys.executable, "-I", "-S", __file__, os.fspath(folder)]
-            subprocess.run(command, stdin=subprocess.DEVNULL, pass_fds=[lock.fileno()], check=False)
+            if os.fstat(lock.fileno()).st_nlink:
+                command = [sys.executable, "-I", "-S", __file__, os.fspath(folder)]
+                subprocess.run(command, stdin=subprocess.DEVNULL, pass_fds=[lock.fileno()], check=False)
         time.sleep(RESTART_S)
 
 
@@ -117,7 +119,7 @@ class Guard:
     def _executors(self) -> dict[str, int]:
         """Return the process id of each living executor, by its file. Note which ones the kernel killed."""
         living, ended = {}, []
-        for name in os.listdir(self._folder):
+        for name in os.listdir(self._folder) if os.path.isdir(self._folder) else ():
             if name.endswith(SUFFIX):
                 path = os.path.join(self._folder, name)
                 with suppress(OSError, ValueError), open(path) as file:

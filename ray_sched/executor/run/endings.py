@@ -6,7 +6,6 @@ attempt, and the Ingress counts the attempts.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from contextlib import AbstractContextManager
@@ -61,6 +60,8 @@ logger = logging.getLogger(__name__)
 MAX_KEPT_BYTES: Final = 2**24
 """Larger results of long calls are not kept."""
 MAX_ERROR_TEXT: Final = 1000
+NO_ROOM_S: Final = 60.0
+"""Time between two warnings that large results have no room."""
 NO_ERROR: Final = "", ""
 
 
@@ -87,6 +88,7 @@ class Endings:
         self._history = history
         self._unlocked = unlocked
         self._blobs = blobs
+        self._warn_at = 0.0
 
     def end(self, request: RunRequest, result: Any, run_s: float, call_s: float) -> bool:
         """End a run with a result or a `Failed`. `call_s` is the time of its whole chain.
@@ -160,12 +162,27 @@ class Endings:
         by_name = header.is_for_caller and is_private(request.function)
         if header.is_for_caller and (least := header.fields.stay_bytes) and may_be_large(result):
             parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
-            if shared_files.size_of(parts) >= least:
+            if (size := shared_files.size_of(parts)) >= least:
                 owner = request.owner
-                with contextlib.suppress(OSError):  # memory and disk are full
+                try:
                     blob = self._blobs.add(blob_name(owner.address, owner.session, request.number), parts)
                     return answer_forms.of_blob(blob), blob.size
+                except OSError as error:
+                    self._warn_of_no_room(request, size, error)
         return pickled(partial(dumps, by_name=by_name), result), 0
+
+    def _warn_of_no_room(self, request: RunRequest, size: int, error: OSError) -> None:
+        """Tell the log, and the call's program as if the function had printed it."""
+        if time.monotonic() < self._warn_at:
+            return
+        self._warn_at = time.monotonic() + NO_ROOM_S
+        text = (
+            f"a result of {size / 1e6:.1f} MB cannot stay on its machine ({error.strerror or error}). Large "
+            "results now pass through the scheduler, which needs several times their size in memory. Make "
+            "room in /dev/shm or in executor.result_dir, or drop the futures that you no longer need."
+        )
+        logger.warning(text, extra=fields(id=request.id))
+        self._prints.write_for(request, f"WARNING: {text}\n")
 
     def _lattice(self, request: RunRequest, result: Any, value: bytes) -> Lattice | None:
         """Return what is stored for a result, unless it is a plain value or is not stored."""

@@ -21,7 +21,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.blobs import BLOBS, STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.process.memory_guard import usable_memory
-from ray_sched.journal.runtime_folder import runtime_folder
+from ray_sched.journal.runtime_folder import make_again, runtime_folder
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -51,6 +51,7 @@ class MachineBlobs:
         self._kvs = kvs
         self._on_kept = on_kept
         self._config = config.executor
+        self._disk = runtime_folder(self._config.result_dir or self._config.runtime_dir)
         self._opened: ResultFolder | None = None
         self._keeping: dict[str, None] = {}
         self._lock = threading.Lock()
@@ -68,7 +69,7 @@ class MachineBlobs:
     def add(self, name: str, parts: Sequence[memoryview]) -> cb.BlobRef:
         """Write a result. Raises OSError."""
         if not self.origin:
-            raise FileNotFoundError(name)
+            raise OSError("this executor has started without a folder for large results")
         size = shared_files.size_of(parts)
         self._folder().add(name, size, lambda file: shared_files.write_parts(file, parts))
         return cb.BlobRef(name=name, size=size, machines=[self._ip], origins=[self.origin])
@@ -150,12 +151,14 @@ class MachineBlobs:
         return pb.KeptBlob(name=name)
 
     def _folder(self) -> ResultFolder:
-        """Create the folder again if it was removed, as systemd does when its user logs out."""
+        """Create the folder again if it was removed, as systemd does when its user logs out. Raises
+        OSError."""
         if self._opened is None or not self._opened.exists():
             config = self._config
+            make_again(self._disk)
             self._opened = ResultFolder.create(
                 self._ip,
-                runtime_folder(config.result_dir or config.runtime_dir),
+                self._disk,
                 config.result_memory_bytes or int(MEMORY_SHARE * usable_memory()),
             )
         return self._opened

@@ -19,11 +19,12 @@ import time
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.shared_memory import address_path
+from ray_sched.blobs.shared_memory import address_path, shared_folder
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
@@ -231,11 +232,11 @@ class ValueCache:
 
     def _has_folder(self) -> bool:
         """Create the folder if it is missing; return False if memory is full."""
-        try:
-            os.makedirs(self._folder, 0o700, exist_ok=True)
-        except OSError:
-            return False
-        return True
+        with contextlib.suppress(OSError):
+            if shared_folder() is not None:
+                Path(self._folder).mkdir(0o700, exist_ok=True)
+                return True
+        return False
 
     def _path(self, key: str) -> str:
         """Return the path of a key's file; "" if the key cannot have one."""

@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+import importlib
 import io
 import json
 import pickle
+import shutil
 import sys
 import threading
 import zipfile
@@ -28,7 +30,7 @@ from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, eventually
 
 
 def loaded_body(number: int) -> bytes:
@@ -137,6 +139,33 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loaded
     programs = LoadedPrograms(tmp_path / "programs", lambda name: b"")
     yield programs
     programs.enter(None, {})
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("removed", ["", "manifest.json", "its/__init__.py", "its/late.py", "its"])
+def test_removed_files_of_a_program_are_unpacked_again(
+    tmp_path: Path, programs: LoadedPrograms, removed: str, is_loaded: bool
+) -> None:
+    archive, manifest = io.BytesIO(), sources.Manifest("", {"its": "/"}, [], "")
+    with zipfile.ZipFile(archive, "w") as files:
+        files.writestr(sources.MANIFEST, json.dumps(manifest._asdict()))
+        files.writestr("its/__init__.py", "first = 1")
+        files.writestr("its/late.py", "from its import first")
+    value = cb.Value(sources=archive.getvalue())
+    program = programs.of(value, "first run")
+    assert program is not None
+    path = program.folder / removed if removed else tmp_path
+    shutil.rmtree(path) if path.is_dir() else path.unlink()
+    programs.enter(program if is_loaded else programs.of(value, "next run"), {})
+    assert importlib.import_module("its.late").first == 1
+
+
+def test_an_executor_makes_its_removed_files_again(bench: Bench, tmp_path: Path) -> None:
+    bench.start(config=bench.config.replace(**{"constants.status_period_s": 0.1}))
+    files = {*tmp_path.iterdir()}
+    assert {file.suffix for file in files} >= {".journal", ".outcomes"}
+    tmp_path.rename(f"{tmp_path}-removed")
+    eventually(lambda: all(file.exists() for file in files))
 
 
 def register_scaled(bench: Bench, run: str = "", /, **scales: int) -> None:
