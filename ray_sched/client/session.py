@@ -285,6 +285,9 @@ class Session:
         if self.is_original and any(function.kind for function in dag.functions):
             raise InvalidDagError(f"DAG {name!r}: an original scheduler knows no kind of executor but gpu")
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
+        if GENERATED_MARK in name and not self.is_original:
+            dag.program = nesting.program_of_calls() or self.calls.program
+            self.calls.keep_in_touch()
         raw = dag.SerializeToString()
         deadline = time.monotonic() + wait_s
         while True:

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, 
 from typing import Any, Final
 
 from ray_sched.code.served import Served
+from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION, Traits
 
 SIGNATURES: Final = "ray_sched/signatures/"
 """The beginning of the keys under which the key-value store has signatures, before a function's name."""
@@ -32,10 +33,12 @@ def signature_of(function: Any) -> str:
 
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
     `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; and the
-    `result`'s schema. A schema is empty if the type is not known. Functions without a signature have "".
+    `result`'s schema. A schema is empty if the type is not known. A class has `is_class`, too. Functions
+    without a signature have "".
     """
     left_out = 1  # the library
-    if isinstance(function, tuple):
+    is_class = isinstance(function, tuple)
+    if is_class:
         function, left_out = function[0].run, 2
     elif getattr(function, "is_plain", False) and hasattr(function, "function"):
         function, left_out = function.function, 0
@@ -56,7 +59,17 @@ def signature_of(function: Any) -> str:
         "parameters": [_described(parameter) for parameter in parameters],
         "result": schema_of(signature.return_annotation),
     }
-    return json.dumps(described)
+    return json.dumps({**described, "is_class": True} if is_class else described)
+
+
+def traits_in(signature: bytes) -> Traits:
+    """Return the traits of a function by the signature that came with it. Original clients send none."""
+    if not signature:
+        return ORIGINAL_FUNCTION
+    try:
+        return OUR_CLASS if "is_class" in json.loads(signature) else OUR_FUNCTION
+    except (ValueError, TypeError, RecursionError):
+        return ORIGINAL_FUNCTION
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:

@@ -17,7 +17,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -25,17 +25,21 @@ from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import PinResult
+from ray_sched.code.signatures import traits_in
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
+from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.dag_plans import Limits
-from ray_sched.core.catalog.function_settings import NO_SETTINGS, checked
+from ray_sched.core.catalog.function_settings import NO_SETTINGS, NO_TRAITS, checked
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     GENERATED_MARK,
     LASTING_PROGRAM,
     Registry,
     check_new_name,
+    is_private,
 )
+from ray_sched.core.catalog.unnamed_dags import UnnamedDags
 from ray_sched.core.catalog.updates import Publisher, Update
 from ray_sched.core.pins.events import Pin, pin_requests
 from ray_sched.core.stats.history import REQUEST, Ring
@@ -83,8 +87,8 @@ class Catalog:
         """Set when the functions and DAGs from before a restart are known."""
         self._history = Ring(config.constants.remembered)
         self._history.on_entry = entry_logger(log, logging.INFO)
-        self._used_at: dict[str, float] = {}
-        """When DAGs that expire were last registered, in seconds of the monotonic clock."""
+        self._unnamed = UnnamedDags()
+        self._has_scarce_pins = bool(config.functions_per_executor)
         self._renew_at = 0.0
         self._create_time, self._pin_time = Histogram("create"), Histogram("pin")
 
@@ -106,10 +110,16 @@ class Catalog:
             self._registry.check_room_for_function(function.name)
         if key := stored_key(function.body):  # the client has uploaded it, because it is large
             function.body = self._store.take_upload(key)
-        self._store.store_function(function)
-        self._add_functions([function.name])
+        traits, earlier = (
+            traits_in(function.signature.encode()),
+            self._updates.traits.get(function.name, NO_TRAITS),
+        )
+        self._store.store_function(function, had_signature=earlier.is_ours)
         with self._lock:
+            self._registry.add_function(function.name)
             self._updates.set_function(function.name, time.time_ns() // 1000)
+            if not is_private(function.name):
+                self._updates.set_traits(function.name, traits)
         before = self._updates.settings.get(function.name, NO_SETTINGS)
         if settings.replicas:  # the same code is not loaded again
             digest = hashlib.sha256(function.body).hexdigest()[:16]
@@ -123,6 +133,7 @@ class Catalog:
             self._store.set_settings(function.name, settings)
         if has_other_kind or settings != before:
             self._read_settings()
+        if has_other_kind or settings != before or traits != earlier:
             self._publish()
         self._note(function.name, "function {} is registered")
 
@@ -140,13 +151,16 @@ class Catalog:
         began = time.monotonic()
         replicas = num_replicas or self._default_replicas
         check_new_name("a DAG", dag.name)
+        program = dag.program[:ID_LENGTH]
+        dag.ClearField("program")
         try:
             self._wait_until_loaded()
             for function in dag.functions:
                 if not function.kind and not function.gpu:
                     function.kind = self._updates.kinds.get(function.name, "")
-            if replace and self._is_unchanged(dag, replicas):
+            if self._is_unchanged(dag, replicas, program) and replace:
                 return
+            self._unpin_abandoned()
             self._create_dag(dag, replicas, replace)
         except BaseException as error:
             # Messages of other errors may contain user data.
@@ -156,9 +170,9 @@ class Catalog:
         self._create_time.observe(time.monotonic() - began)
         self._note(dag.name, "DAG {} is created")
 
-    def _is_unchanged(self, dag: cb.Dag, replicas: int) -> bool:
+    def _is_unchanged(self, dag: cb.Dag, replicas: int, program: str) -> bool:
         with self._lock:
-            self._used_at[dag.name] = time.monotonic()
+            self._unnamed.on_registered(dag.name, program, time.monotonic())
             return self._registry.own_dags().get(dag.name) == (dag, replicas)
 
     def _create_dag(self, dag: cb.Dag, replicas: int, replace: bool) -> None:
@@ -169,7 +183,7 @@ class Catalog:
         is_stored = False
         try:
             if exists:
-                self._release_pins(dag.name)
+                self._release_pins(dag.name, self._only_in(self._registry.dag(dag.name), besides=dag))
             pins = self._pin(dag, replicas)
             self._store.store_dag(dag)
             is_stored = True
@@ -195,7 +209,7 @@ class Catalog:
     def _pin(self, dag: cb.Dag, replicas: int) -> tuple[Pin, ...]:
         began = time.monotonic()
         deadline = began + self._timeout_s * 0.8  # the Policy gives up in time to answer
-        requests = pin_requests(dag, replicas)
+        requests = pin_requests(dag, replicas, self._updates.traits)
         try:
             result: PinResult = self._policy.get(
                 "pin_dag", dag.name, requests, deadline, REQUEST.get(), timeout_s=self._timeout_s
@@ -211,8 +225,16 @@ class Catalog:
             raise NoResourcesError(f"DAG {dag.name!r} was not created: {result.reason}")
         return result.pins
 
-    def _release_pins(self, dag: str) -> None:
-        self._policy.get("release_dag", dag, REQUEST.get(), timeout_s=self._timeout_s)
+    def _release_pins(self, dag: str, unused: Sequence[str]) -> None:
+        self._policy.get("release_dag", dag, REQUEST.get(), unused, timeout_s=self._timeout_s)
+
+    def _only_in(self, dag: cb.Dag, besides: cb.Dag | None = None) -> list[str]:
+        """Return the functions of a DAG that no other one has. `besides` is a DAG that takes its place."""
+        with self._lock:
+            unused = self._registry.only_in(dag)
+        return sorted(
+            unused.difference(function.name for function in besides.functions) if besides else unused
+        )
 
     # --- delete ---
 
@@ -225,7 +247,7 @@ class Catalog:
         self._wait_until_loaded()
         with self._lock:
             self._registry.begin_delete(name)
-            is_own = self._registry.is_own(name)
+            dag = self._registry.dag(name)
         try:
             self._store.remove_from_index(name)
         except BaseException:
@@ -237,8 +259,7 @@ class Catalog:
         self._note(name, "DAG {} is deleted")
         try:
             self._store.erase_dag(name)  # other schedulers find out from this
-            if is_own:
-                self._release_pins(name)
+            self._release_pins(name, self._only_in(dag))
         except RaySchedError as error:
             log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
         finally:
@@ -248,7 +269,7 @@ class Catalog:
 
     def _remove_dag(self, name: str) -> None:
         self._registry.remove(name)
-        self._used_at.pop(name, None)
+        self._unnamed.forget(name)
         self._updates.set_dag(name, None)
 
     # --- share with other schedulers ---
@@ -256,7 +277,7 @@ class Catalog:
     def learn_dags(self, candidates: Iterable[str]) -> None:
         """Look up the DAGs that a peer has, so that they can be called here."""
         unknown = [name for name in candidates if name and not self._registry.has_dag(name)]
-        if self._load_dags(dict.fromkeys(unknown, 0)):
+        if self._load_dags(dict.fromkeys(unknown)):
             self._publish()
 
     # --- restart ---
@@ -269,14 +290,17 @@ class Catalog:
             log.info("dags=%d were read back from the key-value store", loaded)
         self.is_loaded.set()
 
-    def _load_dags(self, replicas: dict[str, int]) -> int:
-        """Add stored DAGs, and return how many. Those with 0 replicas belong to other schedulers."""
-        loaded = 0
-        for name, dag in self._store.load_dags(replicas).items():
+    def _load_dags(self, replicas: Mapping[str, int | None]) -> int:
+        """Add stored DAGs, and return how many. Those without a number belong to other schedulers."""
+        loaded, dags = 0, self._store.load_dags(replicas)
+        self._read_traits({function.name for dag in dags.values() for function in dag.functions})
+        for name, dag in dags.items():
             try:
                 with self._lock:
                     self._registry.begin_create(dag, lambda function: True)
                     self._registry.commit(dag, replicas[name])
+                    if replicas[name] is not None:
+                        self._unnamed.on_registered(name, "", time.monotonic())
                     self._updates.set_dag(name, dag.SerializeToString())
                 loaded += 1
             except RaySchedError as error:
@@ -294,7 +318,12 @@ class Catalog:
         as_of = time.monotonic()
         with self._lock:
             own_dags, changing_dags = self._registry.own_dags(), self._registry.changing_dags()
-        dags = {name: pin_requests(dag, replicas) for name, (dag, replicas) in own_dags.items()}
+        traits = self._updates.traits
+        dags = {
+            name: pin_requests(dag, replicas, traits)
+            for name, (dag, replicas) in own_dags.items()
+            if replicas
+        }
         self._policy.notify("reconcile", dags, changing_dags, as_of)
 
     def clean_up(self) -> None:
@@ -308,6 +337,7 @@ class Catalog:
                 self._remove_erased_dag(name, dags[name])
         except RaySchedError as error:
             log.warning("cannot look for erased DAGs: %s", error)
+        self._unpin_abandoned()
         self._expire_dags()
 
     def _remove_erased_dag(self, name: str, dag: cb.Dag) -> None:
@@ -321,22 +351,65 @@ class Catalog:
         if is_own:
             self._note(name, "DAG {} was deleted by another scheduler")
             self._store.remove_from_index(name)
-            self._release_pins(name)
+            self._release_pins(name, self._only_in(dag))
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """Begin the time to live of DAGs anew. Other names are ignored."""
         with self._lock:
-            self._used_at.update(dict.fromkeys(self._used_at.keys() & {*names}, time.monotonic()))
+            self._unnamed.keep(names, time.monotonic())
+
+    def _unpin_abandoned(self) -> None:
+        """Release the pins of DAGs with generated names whose programs have ended, if pins take room."""
+        if not self._has_scarce_pins:
+            return
+        try:
+            for name in self._abandoned():
+                self._unpin(name)
+        except RaySchedError as error:
+            log.warning("cannot release the pins of programs that have ended: %s", error)
+
+    def _abandoned(self) -> list[str]:
+        with self._lock:
+            programs = self._unnamed.programs()
+        if programs:
+            programs = self._ingress.get("ended_programs", programs, timeout_s=self._answer_timeout_s)
+        with self._lock:
+            self._unnamed.on_ended(programs)
+            pinned = [name for name, (_, replicas) in self._registry.own_dags().items() if replicas]
+            abandoned = [name for name in pinned if self._unnamed.is_abandoned(name, time.monotonic())]
+        if not abandoned:
+            return []
+        # An original executor ends at an unpin, so its calls must have their results.
+        keys = self._ingress.get("handed_over_keys", abandoned, timeout_s=self._answer_timeout_s)
+        return [name for name in abandoned if self._store.has_all(keys[name])]
+
+    def _unpin(self, name: str) -> None:
+        with self._lock:
+            if name in self._registry.changing_dags() or not self._unnamed.is_abandoned(
+                name, time.monotonic()
+            ):
+                return
+            dag = self._registry.dag(name)
+            self._registry.commit(dag, 0)
+            self._registry.begin_create(dag, lambda function: True, replace=True)  # this reserves its name
+        try:
+            self._store.add_to_index(name, 0)
+            self._release_pins(name, self._only_in(dag))
+        finally:
+            with self._lock:
+                self._registry.abort(name)
+        self._note(name, "DAG {} has no pins any more, because its programs have ended")
 
     def _expire_dags(self) -> None:
         now = time.monotonic()
         with self._lock:
-            dags = self._registry.own_dags()
-        for name in dags:
-            if GENERATED_MARK in name and now - self._used_at.setdefault(name, now) >= EXPIRES_S:
+            dags, expired = self._registry.own_dags(), self._unnamed.expired(now)
+        for name in expired:
+            if name in dags:
                 with contextlib.suppress(NoSuchDagError):
                     self.delete_dag(name)
-                del self._used_at[name]
+            with self._lock:  # also one that was never created
+                self._unnamed.forget(name)
         if now >= self._renew_at:
             functions = {function.name for dag, _ in dags.values() for function in dag.functions}
             self._store.renew([name for name in functions if GENERATED_MARK in name])
@@ -380,10 +453,19 @@ class Catalog:
             log.warning("the list of functions may be out of date: %s", error)
         return self.functions(prefix)
 
-    def _add_functions(self, functions: Iterable[str]) -> None:
+    def _add_functions(self, functions: Sequence[str]) -> None:
+        """Take in functions that the store has."""
+        self._read_traits(functions)
         with self._lock:
             for name in functions:
                 self._registry.add_function(name)
+
+    def _read_traits(self, functions: Iterable[str]) -> None:
+        known = self._updates.traits
+        found = self._store.traits([name for name in functions if name not in known and not is_private(name)])
+        with self._lock:
+            for name in found.keys() - known.keys():  # a registration may have come meanwhile
+                self._updates.set_traits(name, found[name])
 
     def functions(self, prefix: str = "") -> list[str]:
         """Unlike `list_functions`, this does not ask the store."""

@@ -13,16 +13,17 @@ import logging
 import re
 import threading
 import zlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Final
 
-from ray_sched.code.signatures import SIGNATURES
+from ray_sched.code.signatures import SIGNATURES, traits_in
 from ray_sched.config import Config
 from ray_sched.core.catalog.function_settings import (
     NO_SETTINGS,
     SETTINGS,
     FunctionSettings,
+    Traits,
     from_stored,
     to_stored,
 )
@@ -41,6 +42,7 @@ FUNCTION_INDEX: Final = "funcs/index-allfuncs"
 DAG_INDEX: Final = "ray_sched/dags/"
 INDEX_KEYS: Final = 256
 MAX_UNERASED: Final = 100_000
+SIGNATURES_AT_ONCE: Final = 500
 MAX_VERSION: Final = 2**32 - 1
 """Highest value in a vector clock on the wire."""
 
@@ -78,8 +80,9 @@ class CatalogStore:
         self._kvs.remove(key)
         return body
 
-    def store_function(self, function: cb.Function) -> None:
-        """Write a function's body, and add it to the index. Raises BadMessageError for a bad name."""
+    def store_function(self, function: cb.Function, had_signature: bool = False) -> None:
+        """Write a function's body and signature, and add it to the index. Raises BadMessageError for a bad
+        name."""
         if not function.name:
             raise BadMessageError("a function needs a name")
         if is_too_long(function.name, self._max_name_bytes):
@@ -95,10 +98,20 @@ class CatalogStore:
             written[key] = SingleCausal({"base": self._next_version(key)}, frozenset([function.body]))
         else:
             written[key] = self._kvs.last_write(key, function.body)
-        if function.signature:
+        if function.signature or had_signature:
             signature_key = SIGNATURES + function.name
             written[signature_key] = self._kvs.last_write(signature_key, function.signature.encode())
         self._kvs.put_many(written, replaces=True)
+
+    def traits(self, functions: Sequence[str]) -> dict[str, Traits]:
+        """Return the traits of public functions."""
+        traits = {}
+        for start in range(0, len(functions), SIGNATURES_AT_ONCE):
+            keys = [SIGNATURES + name for name in functions[start : start + SIGNATURES_AT_ONCE]]
+            for key, stored in self._kvs.get_many(keys).items():
+                signature = stored.value if isinstance(stored, LWW) else b""
+                traits[key.removeprefix(SIGNATURES)] = traits_in(signature)
+        return traits
 
     def kinds(self) -> dict[str, str]:
         """Return the kinds of executors with which functions were registered."""
@@ -170,6 +183,9 @@ class CatalogStore:
         return [
             key.removeprefix(FUNCTIONS) for key in self._kvs.existing([FUNCTIONS + name for name in names])
         ]
+
+    def has_all(self, keys: Collection[str]) -> bool:
+        return not keys or len(self._kvs.existing(keys)) == len(keys)
 
     # --- DAGs ---
 

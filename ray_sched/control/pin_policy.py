@@ -162,9 +162,10 @@ class PolicyActor:
         return PinResult(finished.pins, finished.reason, waits_for_room and not finished.pins)
 
     @ray.method(concurrency_group="pins")
-    def release_dag(self, dag: str, request: str = "") -> None:
+    def release_dag(self, dag: str, request: str = "", unused: Sequence[str] = ()) -> None:
+        """As `Pinning.release`."""
         with serving(request), self._lock:
-            self._carry_out(self._pinning.release(dag, time.monotonic()))
+            self._carry_out(self._pinning.release(dag, time.monotonic(), unused))
 
     @ray.method(concurrency_group="pins")
     def reconcile(self, dags: dict[str, list[PinRequest]], creating: list[str], as_of: float) -> None:

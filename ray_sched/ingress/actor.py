@@ -97,6 +97,15 @@ class IngressActor:
         """Return the status of each executor and when it came, for a restarted Policy."""
         return self._in_loop(lambda now: self._loop.executors.statuses())
 
+    def ended_programs(self, programs: set[str]) -> set[str]:
+        """Return those of the programs that do not run."""
+        is_running = self._loop.calls.programs.is_running
+        return self._in_loop(lambda now: {program for program in programs if not is_running(program)})
+
+    def handed_over_keys(self, dags: list[str]) -> dict[str, set[str]]:
+        """As `HandedOver.latest_keys`."""
+        return self._in_loop(lambda now: self._loop.calls.owner.handed_over.latest_keys(dags))
+
     def ready(self) -> dict[str, Any]:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
         if not self._loop.calls.synced.wait(self._config.start_timeout_s):

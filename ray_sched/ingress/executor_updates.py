@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Container
 from typing import Any, Final
 
 from ray_sched.cluster.messages import (
@@ -67,13 +68,19 @@ class ExecutorUpdates:
         """The processes whose deaths Ray has reported before that."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
+        self._connections: dict[Address, int] = {}
+        """The connection on which each original executor reports. Its statuses do not show a restart, but a
+        process keeps its connection for as long as it lives."""
+        self._unheard: set[Address] = set()
+        """Original executors that got calls from an earlier Ingress, and have not reported to this one."""
         self._unpins: dict[Address, dict[bytes, None]] = {}
         """Unpins that wait until an original executor has finished its one-shot call. It would read them
         first and exit, and the call would be lost."""
 
     # --- from executors ---
 
-    def on_status(self, body: bytes, now: float) -> None:
+    def on_status(self, body: bytes, now: float, connection: int = -1) -> None:
+        """`connection` is the number of the connection on which the status came; -1 if that is not known."""
         message = parse(internal_pb2.ThreadStatus, body)
         address, kind, is_ours = (message.ip, message.tid), kinds.of_status(message), bool(message.session)
         if not is_ours and len(body) > self._config.constants.max_control_bytes:
@@ -81,6 +88,8 @@ class ExecutorUpdates:
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
         running = message.running or message.serves_ours
+        if not is_ours and self._connections.get(address, -1) != connection:
+            self._on_other_connection(address, now)
         if self._table.on_unchanged_status(
             address, message.functions, message.utilization, running, kind, message.process, now, is_ours
         ):
@@ -89,6 +98,29 @@ class ExecutorUpdates:
             return
         if is_ours and self.is_restored:
             self._owner.on_status(address, message, now)
+        if is_ours or not running:
+            self._connections.pop(address, None)
+        elif connection >= 0:
+            self._connections[address] = connection
+
+    def on_closed(self, connections: Container[int], now: float) -> None:
+        """Connections to the port for statuses were closed."""
+        for address in [address for address, each in self._connections.items() if each in connections]:
+            self._on_disconnected(address, now)
+
+    def _on_other_connection(self, address: Address, now: float) -> None:
+        if address in self._connections:  # its machine has failed, so nobody has closed the earlier one
+            self._on_disconnected(address, now)
+        elif address in self._unheard:
+            self._unheard.remove(address)
+            self._owner.handed_over.on_between_calls(address, now)
+
+    def _on_disconnected(self, address: Address, now: float) -> None:
+        """The process of an original executor has ended. It gets no calls until the next one reports."""
+        del self._connections[address]
+        self._table.suspect(address)
+        self._out.give_up(address)
+        self._on_ended(address, now)
 
     def on_restored(self, now: float) -> None:
         """The owner has the calls of an earlier process."""
@@ -97,7 +129,11 @@ class ExecutorUpdates:
             self._owner.sessions.on_died(address, pid, now)
         for address in self._ended:
             self._owner.handed_over.on_executor_ended(address, now)
-        for address in sorted(self._owner.handed_over.executors() - self._table.executors.keys()):
+        with_calls = self._owner.handed_over.executors()
+        self._unheard = with_calls - self._connections.keys()
+        for address in sorted(with_calls & self._connections.keys()):
+            self._owner.handed_over.on_between_calls(address, now)
+        for address in sorted(with_calls - self._table.executors.keys()):
             self._silent[address] = now  # it may have gone while no Ingress was there
         for address in sorted({*self._table.ours, *self._owner.sessions.by_address}):
             self._owner.sessions.ask_for_status(address)
@@ -169,6 +205,7 @@ class ExecutorUpdates:
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
+                self._connections.pop(address, None)
                 self._on_ended(address, now)
         self._owner.handed_over.expire(now, self._silent.__contains__)
 

@@ -399,6 +399,7 @@ class CallHandler:
                 plans[name] = plan_of(parse(cb.Dag, dag))
         self._functions.replicas.learn(update.settings, update.kinds)
         self._dispatcher.codes.update(update.functions)
+        self._dispatcher.traits.update(update.traits)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)
         if update.is_snapshot:

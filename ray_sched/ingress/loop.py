@@ -230,7 +230,7 @@ class IngressLoop:
         if port == ports.CONNECT:
             self._connections = Connections(socket)
             self._handlers[self._connections.events] = self._on_connections_closed
-            receive = self._connections.receive_request
+            receive = self._connections.receive
         self._handlers[socket] = request_handler(
             handle,
             self._limit(port),
@@ -243,15 +243,33 @@ class IngressLoop:
 
     def _listen(self, port: int, socket: Socket) -> None:
         """Handle the messages that are pushed to a port."""
+        if port == ports.STATUS:
+            self._listen_to_executors(socket)
+            return
         handlers: dict[int, Callable[[bytes, float], None]] = {
             ports.CALL_QUEUE: self.calls.pushed_when_synced(self.calls.requests.on_queued_call),
-            ports.STATUS: self.executors.on_status,
             ports.SCHEDULER_UPDATE: self._on_scheduler_update,
             ports.PIN_ACCEPT: self.executors.on_pin_accept,
             ports.CONTINUATION: self.calls.pushed_when_synced(self.calls.requests.on_continuation),
         }
         self._handlers[socket] = push_handler(
             port, handlers[port], self._limit(port), self.counts, self.counts.drop
+        )
+
+    def _listen_to_executors(self, socket: Socket) -> None:
+        """Handle statuses, and the end of the connections on which they come."""
+        connections, executors, port = Connections(socket), self.executors, ports.STATUS
+
+        def on_status(body: bytes, now: float) -> None:
+            executors.on_status(body, now, connections.latest)
+
+        def on_closed(events: Socket, now: float) -> bool:
+            executors.on_closed({*connections.closed()}, now)
+            return False
+
+        self._handlers[connections.events] = on_closed
+        self._handlers[socket] = push_handler(
+            port, on_status, self._limit(port), self.counts, self.counts.drop, connections.receive
         )
 
     def _bound(self, port: ports.Port) -> Socket:

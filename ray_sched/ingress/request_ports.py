@@ -168,7 +168,12 @@ def request_handler(
 
 
 def push_handler(
-    port: int, handle: Callable[[bytes, float], None], limit: Limit, counts: Counter[str], drop: Drop
+    port: int,
+    handle: Callable[[bytes, float], None],
+    limit: Limit,
+    counts: Counter[str],
+    drop: Drop,
+    receive: Callable[[Socket], list[bytes]] = receive,
 ) -> Callable[[Socket, float], bool]:
     """Return the function for a PULL socket."""
     max_bytes = limit.max_bytes
@@ -225,13 +230,13 @@ class Connections:
         self.events: Socket = server.get_monitor_socket(int(zmq.EVENT_DISCONNECTED))
         """Readable when a connection was closed."""
         self.latest = -1
-        """The connection of the latest request."""
+        """The connection of the latest message."""
 
-    def receive_request(self, server: Socket) -> list[bytes]:
-        """As `sockets.receive_request`."""
-        sender = receive_part(server, DONTWAIT, False)
-        self.latest = int(sender.get(zmq.SRCFD))
-        return receive(server, sender.bytes)
+    def receive(self, server: Socket) -> list[bytes]:
+        """As `sockets.receive`."""
+        first = receive_part(server, DONTWAIT, False)
+        self.latest = int(first.get(zmq.SRCFD))
+        return receive(server, first.bytes) if first.more else [first.bytes]
 
     def closed(self) -> Iterator[int]:
         """Yield the connections that were closed since the last call."""

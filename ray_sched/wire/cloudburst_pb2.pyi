@@ -291,7 +291,7 @@ class Progress(_message.Message):
     def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ...) -> None: ...
 
 class Dag(_message.Message):
-    __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas")
+    __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas", "program")
     class FunctionReference(_message.Message):
         __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -320,13 +320,15 @@ class Dag(_message.Message):
     COLOCATED_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     NUM_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
     name: str
     functions: _containers.RepeatedCompositeFieldContainer[Dag.FunctionReference]
     connections: _containers.RepeatedCompositeFieldContainer[Dag.Link]
     colocated: _containers.RepeatedScalarFieldContainer[str]
     replace: bool
     num_replicas: int
-    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ...) -> None: ...
+    program: str
+    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class DagCall(_message.Message):
     __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints", "inputs")

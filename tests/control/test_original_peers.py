@@ -7,7 +7,7 @@ import itertools
 import pickle
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,64 +19,14 @@ import ray_sched
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.future import Future
 from ray_sched.cluster import names
-from ray_sched.config import Config
-from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.serialization.values import NOT_FOUND, dumps, from_value
 from ray_sched.wire import ports
-from tests.control.in_process import group
+from tests.control.neighbours import HOST, Neighbours
 from tests.waiting import WAIT_S, eventually
-from tests.wire.fakes import FakeExecutor, FakeManagement, LegacyClient, Mailbox, Pusher
+from tests.wire.fakes import LegacyClient
 from tests.wire.fakes import messages as m
 
-HOST, MANAGEMENT, ORIGINAL = (f"127.0.45.{number}" for number in range(1, 4))
 LARGE = b"x" * 2 * LARGE_BYTES
-
-
-class Neighbours:
-    """A group with a management node and an original scheduler, and at first without executors."""
-
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
-        self.stack = stack
-        self.config = Config(host=HOST, mgmt=MANAGEMENT).replace(
-            **{
-                "executor.count": 0,
-                "executor.runtime_dir": str(folder),
-                "executor.scheduler_ips": (ORIGINAL, HOST),
-                "constants.status_period_s": 0.1,
-                "constants.stats_period_s": 0.1,
-                "constants.flush_period_s": 0.05,
-                "scheduler.executor_timeout_s": 600.0,  # fake executors send no heartbeats
-            }
-        )
-        self.pusher = stack.enter_context(closing(Pusher()))
-        self.management = stack.enter_context(closing(FakeManagement(MANAGEMENT)))
-        binds = {
-            "status": ports.tcp(ORIGINAL, ports.STATUS),
-            "continuation": ports.tcp(ORIGINAL, ports.CONTINUATION),
-        }
-        self.scheduler = stack.enter_context(Mailbox(binds, parsers={"status": m.ThreadStatus.FromString}))
-        self.actors = stack.enter_context(group(self.config))
-        self.client = stack.enter_context(closing(ray_sched.connect(HOST)))
-
-    def our_executor(self, tid: int = 0, **options: Any) -> ExecutorServer:
-        executor = ExecutorServer(self.config, tid, **options)
-        executor.start()
-        self.stack.callback(executor.stop)
-        self._await(HOST, tid)
-        return executor
-
-    def original_executor(self, **options: Any) -> FakeExecutor:
-        executor = self.stack.enter_context(FakeExecutor(ORIGINAL, 0, HOST, self.pusher, **options))
-        executor.report()
-        self._await(ORIGINAL, 0)
-        return executor
-
-    def await_reports(self) -> None:
-        """Let some periods pass. Raises what the management node would end with."""
-        self.management.wait_for_statistics(len(self.management.mailbox.all("statistics")) + 8)
-
-    def _await(self, ip: str, tid: int) -> None:
-        eventually(lambda: not self.actors[names.POLICY].unknown([(ip, tid)]), "the executor is known")
 
 
 @pytest.fixture

@@ -92,6 +92,16 @@ def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> floa
     return min(usual_s * (0.5 + rng.random()), LONGEST_JOB_PAUSE_S)
 
 
+def _value_of_dag(header: Header, first: Call, last: Call) -> Any:
+    """Return the `Call.value` of a DAG call from the steps of its first and last sink."""
+    if first is last or header.to.address:
+        return last.value
+    if not header.is_stored or header.is_continued:
+        return first.value
+    _, lattice_type, stored = last.parts
+    return first.answer, lattice_type, stored or last.answer
+
+
 class Attempts:
     """Base class of `CallOwner`: its parts, and the transitions that its events cause.
 
@@ -439,10 +449,8 @@ class Attempts:
             self._stop(run, pb.Cancellation.WAITING, now)
         elif not run.has_failed:
             is_sink = kind == pb.Outcome.DONE and not step.header.fields.step.has_next
-            if is_current and is_sink and run.is_complete:
-                self._end(run.call, kind, "", step.value, now)
-            elif is_current and is_sink and step.header.to.address and not step.header.is_continued:
-                self.effects.to_callers.append((step.header.to.address, (step.answer,)))
+            if is_current and is_sink:
+                self._on_sink_ended(run, step, now)
             self._begin_steps(run, step, now)
             if not run.open and self._dag_run_for(run.call) is run:
                 reason = f"function {run.without_result()!r} gave no result that counts"
@@ -450,6 +458,15 @@ class Attempts:
         if not run.open and self._dag_runs.pop(run.name, None) is not None:
             self.table.transition([*run.steps.values()], FORGET, now)
             self.rules.stop_lingering(run.call, now)
+
+    def _on_sink_ended(self, run: DagRun, step: Call, now: float) -> None:
+        call, first = run.call, run.first_sink
+        if run.is_complete:
+            self._end(call, pb.Outcome.DONE, "", _value_of_dag(call.header, first, step), now)
+        elif not call.header.is_continued:
+            is_due = not run.is_answered and not run.needs_files
+            run.is_answered |= is_due
+            self.results.deliver_sink(call, step, first.answer if is_due else None, now)
 
     def _stop(self, run: DagRun, scope: pb.Cancellation.Scope, now: float) -> None:
         """Begin no further steps, and cancel the open ones."""

@@ -85,7 +85,8 @@ class Header:
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)
-        self.needs_ours = self.is_ruled or fields.has_futures
+        self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
+        """True if an original client has made the call."""
         self.is_followed = self.is_kept or self.is_ruled
         """Whether others are told of its transitions."""
         self.turn: CallerId = fields.client_id or self.reply_to
@@ -154,11 +155,6 @@ class Call:
         """What its inputs add to each run."""
 
     @property
-    def needs_ours(self) -> bool:
-        """Whether original executors cannot run it: they do not report its end, and read no inputs."""
-        return bool(self.failures or self.inputs or self.header.needs_ours)
-
-    @property
     def is_over(self) -> bool:
         """Whether it is DONE, or with original executors, which do not report its end."""
         return self.state == DONE or (self.state == SENT and not self.detail[1])
@@ -168,6 +164,11 @@ class Call:
         """What its caller gets, if it is DONE."""
         answer: bytes = self.value if type(self.value) is bytes else self.value[0]
         return answer
+
+    @property
+    def parts(self) -> tuple[bytes, int, bytes]:
+        """If it is DONE: its answer, the type of the lattice to store, and what to store if that differs."""
+        return (self.value, 0, b"") if type(self.value) is bytes else self.value
 
     def history(self) -> Iterator[tuple[float, str, Any]]:
         """Yield the time, the event and the detail of each transition, the latest first."""

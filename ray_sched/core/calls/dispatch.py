@@ -1,9 +1,8 @@
 """Which QUEUED calls go to which executor, and when?
 
 Calls wait in `queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one header
-that follow each other go together, as many as fit. A DAG whose functions only original executors hold goes to
-these at once. A call whose attempt has failed here stays with our executors: after an original one its client
-would count the attempts anew. For functions with batches or `setup` see `placement/function_queues.py`.
+that follow each other go together, as many as fit. `placement/original_executors.py` says which calls may go
+to original executors. For functions with batches, `setup` or state see `placement/function_queues.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +22,8 @@ from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.steps import DagRun
 from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
 from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.core.catalog.function_settings import Traits
+from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
@@ -31,11 +31,10 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.original_executors import (
+    OriginalExecutors,
     check_arguments,
     check_dag_arguments,
-    is_held_by_originals,
     pick_holders,
-    runs_on_ours,
 )
 from ray_sched.core.placement.references import may_refer, references_of
 from ray_sched.core.placement.reserve import Reserve
@@ -83,6 +82,8 @@ class Dispatcher:
         self.plans: dict[str, Plan] = {}
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
+        self.traits: dict[str, Traits] = {}
+        """Of the public functions."""
         self.to_add = ToAdd()
         self.sent = 0
         """How many calls were sent."""
@@ -97,7 +98,11 @@ class Dispatcher:
         self._rng = rng
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
-            config, self.waiting, executors, self._choice, self._bytes_of, self._is_short, owner.preferred
+            config, self.waiting, executors, self._choice, self.traits, self._bytes_of, self._is_short,
+            owner.preferred, lambda call: self._request_with_references(call, call.header.name),
+        )  # fmt: skip
+        self._originals = OriginalExecutors(
+            executors, self.traits, self._may_come, self.functions.has_settings
         )
         self._known_kinds = tuple(config.kinds)
         self._reserves = {kind: Reserve(executors, kind) for kind in self._known_kinds}
@@ -106,10 +111,19 @@ class Dispatcher:
 
     # --- into the queue ---
 
-    def has_room(self, header: Header) -> bool:
+    def check(self, header: Header, now: float) -> None:
+        """Raise BadMessageError if a new call would go to original executors, and lose a guarantee there."""
+        if not self._originals.are_known:
+            return
+        if not header.is_dag:
+            self._originals.check_function(header, self._kind_of(header), now)
+        elif (plan := self.plans.get(header.name)) is not None:
+            self._originals.check_dag(header, plan, now)
+
+    def has_room(self, header: Header, now: float) -> bool:
         """Return whether a new call would not have to wait."""
         plan = self.plans.get(header.name) if header.is_dag else None
-        if plan is not None and not runs_on_ours(self._executors, plan):
+        if plan is not None and not self._originals.runs_on_ours(plan, now):
             return True
         kind = plan.kinds[0] if plan else self._kind_of(header)
         pools = self._executors.room[kind], self._executors.free[kind]
@@ -136,40 +150,47 @@ class Dispatcher:
         call, header = calls[0], calls[0].header
         if header.is_dag:
             plan = self._plan(header.name)
-            if is_new and header.reply_to:  # the original Cloudburst ignores arguments for other functions
-                _check_functions(plan, call.arguments)
-            is_for_ours = runs_on_ours(self._executors, plan) or (
-                again and not is_held_by_originals(self._executors, plan)
-            )
-            if not (is_for_ours or call.needs_ours) and self._hand_over_dag(plan, call, now):
-                return
-            if not plan.is_chain or any(map(self.functions.has_settings, plan.names)):
-                for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
-                    if not self._executors.reporting[kind] and not self._may_come(kind, now):
-                        raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
-                self._owner.expand(call, plan, now)
+            if not self._is_chain_for_ours(call, plan, is_new, again, now):
                 return
             queue, run_us = self.waiting.lanes[plan.kinds[0]].ours, self._work_us(plan.names)
         else:
-            kind, run_us = self._kind_of(header), self._executors.run_us.get(header.name, LONG_US)
-            if kind not in self._known_kinds:
-                raise BadMessageError(kinds.unknown(kind, self._known_kinds))
-            lane = self.waiting.lanes[kind]
-            queue = lane.ours if header.is_step or call.needs_ours else lane.any
-            if (own := self.functions.queue_for(call, kind, now)) is not None:
-                queue = own
-                if is_new and not self._executors.reporting[kind] and not self._may_come(kind, now):
-                    self._check_no_original(header.name, self._executors.for_one_shots(kind))
-            may_refuse = (
-                is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
-            )
-            if may_refuse and not self._executors.room[kind].available.items:
-                self._check_may_wait(header.name, kind, now)
+            queue, run_us = self._queue_of_function(call, is_new, now), self._executors.usual_us(header.name)
         if not header.depth and (reserve := self._reserves.get(queue.kind)) is not None:
             reserve.note(call.turn, run_us, now)
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         self.waiting.add(queue, calls, first)
+
+    def _is_chain_for_ours(self, call: Call, plan: Plan, is_new: bool, again: bool, now: float) -> bool:
+        """Return True if one of our executors will run a whole DAG. Otherwise hand the call over, or begin
+        its steps."""
+        if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
+            _check_functions(plan, call.arguments)
+        if self._originals.get_dag(call, plan, again, now) and self._hand_over_dag(plan, call, now):
+            return False
+        if plan.is_chain and not self.functions.needs_steps(plan.names):
+            return True
+        for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
+            if not self._executors.reporting[kind] and not self._may_come(kind, now):
+                raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
+        self._owner.expand(call, plan, now)
+        return False
+
+    def _queue_of_function(self, call: Call, is_new: bool, now: float) -> CallQueue:
+        header = call.header
+        kind = self._kind_of(header)
+        if kind not in self._known_kinds:
+            raise BadMessageError(kinds.unknown(kind, self._known_kinds))
+        queue: CallQueue | None = self.functions.queue_for(call, kind, now)
+        if queue is None:
+            # Without original executors, all clients take turns in one queue.
+            is_for_any = self._originals.may_run(call, kind, now) if self._originals.are_known else True
+            lane = self.waiting.lanes[kind]
+            queue = lane.any if is_for_any and not header.is_step else lane.ours
+        may_refuse = is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
+        if may_refuse and not self._executors.room[kind].available.items:
+            self._check_may_wait(header.name, kind, now)
+        return queue
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
@@ -180,6 +201,10 @@ class Dispatcher:
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:
             to_add = self.to_add[queue.kind]
+            # Further executors do not help a function that is not pinned, although there are some.
+            lacks_pin = _is_pinned(queue) and bool(self._executors.reporting[queue.kind])
+            if lacks_pin:
+                to_add = "it keeps state, and is pinned on none; free an executor, or create its DAG again"
             if queue.deepest < 0 or self._can_run(queue) or not to_add:
                 self._no_executor_since.pop(queue, None)
                 continue
@@ -208,6 +233,8 @@ class Dispatcher:
     def _can_run(self, queue: CallQueue) -> bool:
         """Return whether a known executor could run calls of the queue, however busy it is."""
         executors, kind = self._executors, queue.kind
+        if isinstance(queue, FunctionQueue) and queue.key.is_pinned:
+            return bool(self.functions.holders(queue))
         return bool(executors.reporting[kind]) or (
             queue is self.waiting.lanes[kind].any and bool(executors.for_one_shots(kind))
         )
@@ -216,16 +243,6 @@ class Dispatcher:
         """Return whether executors start by themselves, or have all ended a short time ago: they usually
         restart."""
         return not self.to_add[kind] or now - self._executors.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
-
-    def _check_no_original(self, function: str, executors: Sequence[Executor]) -> None:
-        """Raise BadMessageError if a function with batches or `setup` would have to run on original
-        executors."""
-        is_for_originals = executors and all(each.reported and not each.takes_runs for each in executors)
-        if is_for_originals and self.functions.has_settings(function):
-            raise BadMessageError(
-                f"{function!r} has batch_size or setup, which original executors do not know: add an "
-                "executor of ray_sched"
-            )
 
     def _check_may_wait(self, name: str, kind: str, now: float) -> None:
         """Raise NoResourcesError if no known executor could run a function, or if the policy's limits leave
@@ -313,7 +330,8 @@ class Dispatcher:
         functions: tuple[str, ...] = (header.name,)
         if header.is_dag:
             plan = self._plan(header.name)
-            if not plan.is_chain or plan.kinds[0] != kind:  # another DAG has taken its place
+            is_chain = plan.is_chain and not self.functions.needs_steps(plan.names)
+            if not is_chain or plan.kinds[0] != kind:  # the DAG or a function was replaced
                 self.waiting.remove(call)
                 self.place([call], now)
                 return True
@@ -321,9 +339,8 @@ class Dispatcher:
         run_us, request = self._work_us(functions), self._request_of(call, functions[0], kind)
         if executor is None and call.inputs:
             executor = self._near_data.nearest(call, kind)
-        if executor is None and header.lock and (address := self._owner.preferred(call)) is not None:
-            last = executors.executors.get(address)
-            executor = last if last and last.has_room and last.kind == kind and not last.runs else None
+        if executor is None and header.lock:
+            executor = self._executor_of_lock(call, kind)
         executor = executor or self._reserved_for(call, kind, run_us, now)
         executor = executor or self._choice.for_call(
             header, request, kind, queue is self.waiting.lanes[kind].any
@@ -341,6 +358,12 @@ class Dispatcher:
         executor.client = call.turn
         self._choice.set_last(header.name, executor)
         return True
+
+    def _executor_of_lock(self, call: Call, kind: str) -> Executor | None:
+        """Return the executor that ran the last call with this lock, if it is idle."""
+        address = self._owner.preferred(call)
+        last = None if address is None else self._executors.executors.get(address)
+        return last if last and last.has_room and last.kind == kind and not last.runs else None
 
     def _send_of_function(self, other: Call | None, now: float) -> bool:
         """Send calls of a function with batches or `setup`, unless it is the turn of the `other` call."""
@@ -371,9 +394,13 @@ class Dispatcher:
 
     def _request_of(self, call: Call, function: str, kind: str) -> Request:
         """Return what the policy gets. On a single machine all executors are as near to the data."""
-        room, header = self._executors.room[kind], call.header
+        room = self._executors.room[kind]
         if len((room if room.available.items else self._executors.free[kind]).by_ip) <= 1:
             return _without_references(function)
+        return self._request_with_references(call, function)
+
+    def _request_with_references(self, call: Call, function: str) -> Request:
+        header = call.header
         arguments = self._owner.dag_run_of(call).arguments_of(call) if header.is_step else call.arguments
         if not may_refer(arguments):
             return _without_references(function)
@@ -428,6 +455,9 @@ class Dispatcher:
 
     def _hand_over_call(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> None:
         header = call.header
+        if not self._originals.may_run(call, queue.kind, now):  # executors have come since it was placed
+            self.place(self.waiting.take(queue, call, 1), now)
+            return
         if call.arguments:
             check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
         self.waiting.take(queue, call, 1)
@@ -450,9 +480,11 @@ class Dispatcher:
             ):
                 return False
             name = plan.names[len(picked)]
+            if (
+                is_private(plan.name) and name not in executors.functions
+            ):  # its client then registers it again
+                raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
             raise NoResourcesError(f"no executor can take {name!r} of DAG {plan.name!r} now: try again")
-        for name, executor in zip(plan.names, picked, strict=True):
-            self._check_no_original(name, [executor])
         if given or header.is_continued:
             check_dag_arguments(plan, given, header.fields.continuation, picked)
         unix_s = call.came_at + self._sessions.unix_offset_s
@@ -484,6 +516,10 @@ def _run_fields(header: Header | None, functions: tuple[str, ...], codes: tuple[
     return pb.Run(
         header=header.raw if header else b"", functions=functions, codes=codes, pin=pin
     ).SerializeToString()
+
+
+def _is_pinned(queue: CallQueue) -> bool:
+    return isinstance(queue, FunctionQueue) and queue.key.is_pinned
 
 
 def _given(arguments: bytes) -> Mapping[str, cb.Arguments]:

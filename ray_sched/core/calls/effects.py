@@ -24,6 +24,8 @@ class Write(NamedTuple):
     call: Call | None = None
     writer: str = ""
     """Makes a causal value of a plain one: the name in its vector clock."""
+    early_answer: bytes | None = None
+    """What the caller of an open call gets after this write: see `Results.deliver_sink`."""
 
 
 @dataclass(slots=True)

@@ -7,8 +7,10 @@ The call then stays in the table for a while, so that the next Ingress stores th
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 from ray_sched.core.calls.call import Call
@@ -21,6 +23,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 MAX_CALLS: Final = 100_000
 """With more, the oldest ones count as ended."""
+LATEST_CALLS: Final = 1000
 LAST_SENDS_S: Final = 5.0
 """A killed Ingress may not have sent what it handed over in its last seconds."""
 EXECUTOR_ENDED: Final = "the executor ended before this call was done"
@@ -35,6 +38,7 @@ class HandedOver:
         self._timeout_s = timeout_s
         self._calls: OrderedDict[Call, float] = OrderedDict()
         """With the times at which they were sent."""
+        self._last_restored_at = -math.inf
 
     def add(self, call: Call, now: float) -> None:
         self._calls[call] = now
@@ -53,8 +57,27 @@ class HandedOver:
     def executors(self) -> set[Address]:
         return {address for call in self._calls for address in call.detail[0]}
 
+    def latest_keys(self, dags: Iterable[str]) -> dict[str, set[str]]:
+        """Return by DAG where its latest calls store their results. Executors run calls in their order."""
+        keys = {dag: set[str]() for dag in dags}
+        for call in islice(reversed(self._calls), LATEST_CALLS):
+            header = call.header
+            if header.is_dag and header.name in keys and not header.to.address:
+                keys[header.name].add(header.key_of(call.id))
+        return keys
+
     def on_executor_ended(self, address: Address, now: float) -> None:
         self._fail(lambda call: address in call.detail[0], EXECUTOR_ENDED, now)
+
+    def on_between_calls(self, address: Address, now: float) -> None:
+        """An executor reports to this Ingress for the first time, so it runs no one-shot call of an earlier
+        one. If such a call has no result, the executor has restarted."""
+
+        def is_over(call: Call) -> bool:
+            is_earlier = self._calls[call] <= self._last_restored_at
+            return is_earlier and not call.header.is_dag and address in call.detail[0]
+
+        self._fail(is_over, EXECUTOR_ENDED, now)
 
     def expire(self, now: float, is_silent: Callable[[Address], bool]) -> None:
         """Forget old calls. Those of silent executors wait for `on_executor_ended`."""
@@ -74,7 +97,7 @@ class HandedOver:
         for call in sorted(calls, key=lambda call: call.events[1]):
             self.add(call, min(now, call.events[1]))
         self._fail(lambda call: GIVE_UP in call.marks, INGRESS_ENDED, now)
-        last = max(self._calls.values(), default=0.0)
+        last = self._last_restored_at = max(self._calls.values(), default=-math.inf)
         # A continuation may have come back to that process.
         self._fail(
             lambda call: call.header.is_continued or self._calls[call] >= last - LAST_SENDS_S,

@@ -90,6 +90,7 @@ class CallOwner(Attempts):
         `inputs` is empty, or has for each call the ids of the calls whose results it needs.
         """
         try:
+            self.dispatcher.check(header, now)
             if header.is_ruled:
                 self._check_rules(header)
         except RaySchedError as error:
@@ -174,16 +175,10 @@ class CallOwner(Attempts):
         return []
 
     def _check_rules(self, header: Header) -> None:
-        executors = self._executors
         if header.limit:
             self.rules.limit_named(header.limit)
         if header.is_continued:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
-        if not executors.ours and any(each.reported for each in executors.executors.values()):
-            raise BadMessageError(
-                "original executors do not report the end of a call, so it can have neither a limit nor a "
-                "lock: add an executor of ray_sched"
-            )
 
     def _due(self, header: Header, now: float) -> float:
         options = header.options
@@ -235,7 +230,7 @@ class CallOwner(Attempts):
         if header.depth or (len(arguments) <= calls and sum(map(len, arguments)) <= size):
             return len(arguments)
         fitting = sum(total <= size for total in itertools.accumulate(map(len, arguments[: max(0, calls)])))
-        return fitting or int(not is_held and self.dispatcher.has_room(header))
+        return fitting or int(not is_held and self.dispatcher.has_room(header, now))
 
     def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
         """Give an open call arguments that need no files. Raises BadMessageError."""

@@ -180,10 +180,12 @@ class CallQueue:
 
 
 class FunctionKey(NamedTuple):
-    """What the calls in a `FunctionQueue` have in common. The fields with defaults are for batches."""
+    """What the calls in a `FunctionQueue` have in common. The last four fields are for batches."""
 
     function: str
     kind: str
+    is_pinned: bool = False
+    """Whether the calls may run only where the function is pinned."""
     is_batching: bool = False
     """Whether a DAG says that the function takes batches."""
     is_alone: bool = False
@@ -192,7 +194,7 @@ class FunctionKey(NamedTuple):
 
 
 class FunctionQueue(CallQueue):
-    """Calls of a function with batches or `setup`: see `placement/function_queues.py`."""
+    """Calls of a function with batches, `setup` or state: see `placement/function_queues.py`."""
 
     def __init__(self, key: FunctionKey) -> None:
         super().__init__(key.kind)

@@ -70,6 +70,24 @@ class Results:
             self._answer(header, calls, [call.answer for call in calls], now)
         self.release(calls, now)
 
+    def deliver_sink(self, call: Call, step: Call, answer: bytes | None, now: float) -> None:
+        """Deliver the result of a sink while others have none. The caller's future gets `answer`."""
+        header = call.header
+        if header.to.address:
+            self._effects.to_callers.append((header.to.address, (step.answer,)))
+        elif header.is_stored:
+            write = _write_of(call, *step.parts)
+            self._effects.writes.append(
+                write._replace(call=None if answer is None else call, early_answer=answer)
+            )
+        elif answer is not None:
+            self._answer_early(call, answer, now)
+
+    def _answer_early(self, call: Call, answer: bytes, now: float) -> None:
+        header = call.header
+        if header.to.reply_to and call.state != FORGOTTEN:
+            self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now)
+
     def add_blob(self, call: Call, inputs: Sequence[Call], now: float) -> None:
         """A call has ended with a large result. `deliver` follows."""
         self.blobs.add(call, inputs, now)
@@ -116,6 +134,10 @@ class Results:
         small."""
         call = write.call
         assert call is not None
+        if write.early_answer is not None:
+            if not error:
+                self._answer_early(call, write.early_answer, now)
+            return
         if call.state == FORGOTTEN:  # it was refused after all
             self._unwritten.discard(call)
             return
@@ -125,7 +147,8 @@ class Results:
             if error and not (header.is_job and not header.to.key and len(call.answer) <= SENT_WHOLE_BYTES):
                 lost = failure(f"its result cannot be stored at the key {write.key!r}: {error}")
                 self._table.transition([call], STORE, now, (pb.Outcome.FAILED, error), [lost])
-            answer = call.answer if len(call.answer) <= SENT_WHOLE_BYTES else stored
+            is_in_store = not call.parts[2] or call.parts[1]  # if not, that has the result of another sink
+            answer = stored if is_in_store and len(call.answer) > SENT_WHOLE_BYTES else call.answer
             self._answer(call.header, [call], [answer], now)
         if header.is_kept:  # an error stays at hand, for the call's row
             is_stored = not error and call.detail[0] == pb.Outcome.DONE
@@ -182,11 +205,10 @@ class Results:
 
     def _store(self, call: Call, now: float) -> None:
         header, writes = call.header, self._effects.writes
-        value, lattice_type, stored = (call.value, 0, b"") if type(call.value) is bytes else call.value
+        value, lattice_type, stored = call.parts
         if header.is_stored or header.is_kept:
             key = header.key_of(call.id)
-            expires = not header.to.key or key.startswith(ONCE)
-            writes.append(Write(key, lattice_type, stored or value, expires, call, _writer(header)))
+            writes.append(_write_of(call, value, lattice_type, stored))
             if header.is_stored:
                 self._unwritten.add(call)
             if self._keep_key(call, now):
@@ -224,13 +246,20 @@ class Results:
             call.holds += 1
 
 
+def _write_of(call: Call, answer: bytes, lattice_type: int, stored: bytes) -> Write:
+    header = call.header
+    key = header.key_of(call.id)
+    expires = not header.to.key or key.startswith(ONCE)
+    return Write(key, lattice_type, stored or answer, expires, call, _writer(header))
+
+
 def _writer(header: Header) -> str:
     return header.to.writer if header.is_stored and header.to.causal else ""
 
 
 def _for_others(call: Call) -> bytes:
     """Return the answer for other programs, which have neither the caller's modules nor its files."""
-    if type(call.value) is not bytes and not call.value[1] and call.value[2]:
-        copy: bytes = call.value[2]
+    _, lattice_type, copy = call.parts
+    if copy and not lattice_type and not call.header.is_stored:
         return copy
     return NOT_KEPT if answer_forms.is_blob(call.answer) else call.answer

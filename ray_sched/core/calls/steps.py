@@ -1,7 +1,10 @@
 """Runs a DAG with branches: each function is a call of its own, a *step*, made when its inputs are there.
 
-The DAG's call is HELD meanwhile, and ends with the result of its last sink, or with the first error. A
-MULTIEXEC function has a step for one input after the other, until its result is valid.
+The DAG's call is HELD meanwhile, and ends when all sinks have their results, or with the first error. Its
+caller gets the result of the first sink without waiting for the others. The key of its result gets each one,
+so the last one stays.
+
+A MULTIEXEC function has a step for one input after the other, until its result is valid.
 
 The steps in the table are the whole state, so a restarted Ingress goes on from them. A step has no arguments
 of its own there: it gets those of its function and the results of the steps before it when it is sent.
@@ -42,6 +45,8 @@ class DagRun:
         """Steps that have not ended."""
         self.has_failed = False
         """Then no further steps begin. After a result they do: a slow branch may outlast it."""
+        self.is_answered = False
+        """True if the caller was sent the first result while other sinks had none."""
         self._results: dict[int, Call] = {}
         """The step with the valid result of each function, in the order of their ends."""
         self.read_arguments()
@@ -63,6 +68,18 @@ class DagRun:
     @property
     def is_complete(self) -> bool:
         return all([sink in self._results for sink in self.plan.sinks])
+
+    @property
+    def first_sink(self) -> Call:
+        """The step of the sink that had its result first. There must be one."""
+        return next(step for position, step in self._results.items() if not self.plan.following[position])
+
+    @property
+    def needs_files(self) -> bool:
+        """True if an unfinished function has arguments in files. The caller frees them at the answer."""
+        unfinished = (name for position, name in enumerate(self.plan.names) if position not in self._results)
+        given = (self._given[name] for name in unfinished if name in self._given)
+        return any(value.shared for arguments in given for value in arguments.values)
 
     def ready(self, after: Call | None) -> Iterator[tuple[str, int]]:
         """Yield the ids and positions of the steps that can begin: after this step, or at first."""
@@ -111,6 +128,8 @@ class DagRun:
                 is_first=not plan.preceding[position], is_long=is_long,
             )  # fmt: skip
             fields.step.MergeFrom(step)
+            if len(plan.sinks) > 1:  # only the result of a call that has ended can stay on its machine
+                fields.stay_bytes = 0
             if len(header.derived) >= MAX_HEADERS:
                 header.derived.clear()
             derived = header.derived[known] = Header(fields.SerializeToString())

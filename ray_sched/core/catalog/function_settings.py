@@ -2,6 +2,8 @@
 
 The Scheduler stores those of functions with a public name. A private function has them in its name, which
 each call and each pin carries. So they need no registry, and outlast every restart.
+
+The traits of a public function follow from its stored signature, which only our client sends.
 """
 
 from __future__ import annotations
@@ -41,6 +43,26 @@ class FunctionSettings(NamedTuple):
 
 
 NO_SETTINGS: Final = FunctionSettings()
+
+
+class Traits(NamedTuple):
+    """What decides on which executors a function gives the right answers."""
+
+    is_ours: bool
+    """Our client has registered it, so it may use what original executors lack."""
+    keeps_state: bool
+    """A call may see what earlier calls on its executor have changed."""
+
+
+OUR_FUNCTION: Final = Traits(is_ours=True, keeps_state=False)
+OUR_CLASS: Final = Traits(is_ours=True, keeps_state=True)
+ORIGINAL_FUNCTION: Final = Traits(is_ours=False, keeps_state=True)
+NO_TRAITS: Final = Traits(is_ours=False, keeps_state=False)
+
+
+def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
+    """Return the traits of a function. `known` has those of the public ones."""
+    return known.get(function) or (OUR_FUNCTION if _MARK in function else NO_TRAITS)
 
 
 def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> FunctionSettings:

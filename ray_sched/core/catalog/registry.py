@@ -5,7 +5,7 @@ one of them succeeds, and a failed creation leaves nothing behind. It is also re
 deleted, so that the deletion cannot destroy a new DAG of that name.
 
 Own DAGs were created here, and have a number of replicas. Learned DAGs were created by another scheduler,
-which pins their functions.
+which pins their functions. An own DAG with a generated name has 0 replicas after its programs have ended.
 """
 
 from __future__ import annotations
@@ -114,11 +114,11 @@ class Registry:
         self._creating.add(dag.name)
         return exists
 
-    def commit(self, dag: cb.Dag, replicas: int = 0) -> None:
-        """Add the DAG: with replicas as an own one, otherwise as a learned one."""
+    def commit(self, dag: cb.Dag, replicas: int | None = None) -> None:
+        """Add the DAG: with a number of replicas as an own one, otherwise as a learned one."""
         self._creating.discard(dag.name)
         self._dags[dag.name] = dag
-        if replicas:
+        if replicas is not None:
             self._replicas[dag.name] = replicas
 
     def abort(self, name: str) -> None:
@@ -161,6 +161,14 @@ class Registry:
         if dag is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         return dag
+
+    def only_in(self, dag: cb.Dag) -> set[str]:
+        """Return the functions of a DAG that no DAG with another name needs pinned."""
+        functions = {function.name for function in dag.functions}
+        for name, other in self._dags.items():
+            if name != dag.name and self._replicas.get(name) != 0:
+                functions.difference_update(function.name for function in other.functions)
+        return functions
 
     def has_dag(self, name: str) -> bool:
         return name in self._dags

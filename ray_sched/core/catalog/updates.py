@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 
-from ray_sched.core.catalog.function_settings import FunctionSettings
+from ray_sched.core.catalog.function_settings import FunctionSettings, Traits
 from ray_sched.core.pins.events import Pin
 
 
@@ -34,6 +34,8 @@ class Update:
     """All functions that were registered with a kind of executor, and that kind."""
     settings: dict[str, FunctionSettings] = field(default_factory=dict)
     """All public functions with batches or `setup`."""
+    traits: dict[str, Traits] = field(default_factory=dict)
+    """By function."""
 
 
 class Publisher:
@@ -47,6 +49,9 @@ class Publisher:
         """As `Update.kinds`. It is replaced, and never changed."""
         self.settings: dict[str, FunctionSettings] = {}
         """The same for `Update.settings`."""
+        self.traits: dict[str, Traits] = {}
+        """Read-only: see `set_traits`."""
+        self._changed_traits: dict[str, Traits] = {}
 
     def set_dag(self, name: str, dag: bytes | None) -> None:
         """Add or replace a serialized DAG, or delete it with None."""
@@ -60,15 +65,21 @@ class Publisher:
         """Set when a function was registered. The time always increases, even if the clock was set back."""
         self._functions[name] = max(registered_us, self._functions.get(name, 0) + 1)
 
+    def set_traits(self, name: str, traits: Traits) -> None:
+        if self.traits.get(name) != traits:
+            self.traits[name] = self._changed_traits[name] = traits
+
     def next_update(self, pins: tuple[Pin, ...] = ()) -> Update:
         self._number += 1
         changes, self._changes = self._changes, {}
-        return Update(self._epoch, self._number, False, changes, {}, pins, self.kinds, self.settings)
+        traits, self._changed_traits = self._changed_traits, {}
+        return Update(self._epoch, self._number, False, changes, {}, pins, self.kinds, self.settings, traits)
 
     def snapshot(self) -> Update:
         """Return everything. The next update continues from it."""
         dags, functions = dict[str, bytes | None](self._dags), {**self._functions}
-        return Update(self._epoch, self._number, True, dags, functions, (), self.kinds, self.settings)
+        traits = {**self.traits}
+        return Update(self._epoch, self._number, True, dags, functions, (), self.kinds, self.settings, traits)
 
 
 class UpdateOutcome(enum.Enum):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from ray_sched.core.catalog.function_settings import NO_TRAITS, Traits, traits_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -17,6 +19,7 @@ class PinRequest(NamedTuple):
     kind: str = kinds.CPU
     batching: bool = False
     colocated: bool = False
+    traits: Traits = NO_TRAITS
 
 
 class Pin(NamedTuple):
@@ -61,10 +64,16 @@ class PinsDone(NamedTuple):
 Effect = SendPin | SendUnpin | Forget | PinsDone
 
 
-def pin_requests(dag: cb.Dag, replicas: int) -> list[PinRequest]:
+def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) -> list[PinRequest]:
     colocated = set(dag.colocated)
     return [
-        PinRequest(function.name, kinds.of_function(function), function.batching, function.name in colocated)
+        PinRequest(
+            function.name,
+            kinds.of_function(function),
+            function.batching,
+            function.name in colocated,
+            traits_of(function.name, traits),
+        )
         for function in dag.functions
         for _ in range(replicas)
     ]

@@ -129,8 +129,9 @@ class Pinning:
         return {kind: -(-pins // self._capacity) for kind, pins in number.items()}
 
     def holders(self) -> set[Address]:
-        """Return the executors whose pins would be lost if they left."""
-        return {pin.address for pin in self._pins.of(*PLACED) if self._capacity or pin.dag == SETUP}
+        """Return the executors that must not leave: their pins would be lost, or the state of these."""
+        pins = self._pins.of(*PLACED)
+        return {p.address for p in pins if self._capacity or p.dag == SETUP or p.request.traits.keeps_state}
 
     # --- functions with setup ---
 
@@ -170,9 +171,19 @@ class Pinning:
             self._fail(dag, reason, now)
         return self._advance(now)
 
-    def release(self, dag: str, now: float) -> list[Effect]:
-        """The DAG was deleted: unpin its functions where no other DAG has them."""
+    def release(self, dag: str, now: float, unused: Iterable[str] = ()) -> list[Effect]:
+        """The DAG was deleted: unpin its functions where no other DAG has them.
+
+        No DAG of any scheduler has the `unused` functions now. They are also unpinned where others have put
+        them, as a management node does with replicas.
+        """
         self._release(dag, now)
+        for function in unused:
+            for executor in [*self._executors.functions.get(function, ())]:
+                if not any(pin.function == function for pin in self._pins.of(executor.address)):
+                    replica = self._pins.add_lost(executor.address, function, now)
+                    replica.reported = executor.reported
+                    self._leftovers.unpin(replica, now)
         return self._advance(now)
 
     def recall(self, sent: Iterable[tuple[Address, str]], now: float) -> None:

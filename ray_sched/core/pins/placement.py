@@ -1,6 +1,7 @@
 """Which executor a pin goes to.
 
 - A function goes to a free executor of its kind that has room for it.
+- A function of our client goes to one of our executors, if one has room.
 - Where executors hold several functions, as without a management node, the one with the fewest gets the next.
 - Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
   the one with the most room.
@@ -40,6 +41,8 @@ class Placement:
         candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
         if len(candidates) <= owed:
             return None
+        if pin.request.traits.is_ours:
+            candidates = [executor for executor in candidates if executor.takes_runs] or candidates
         if pin.request.colocated:
             candidates = self._colocated(pin, candidates)
         loads = [(self._restarts(e.address), len(self._functions_at(e))) for e in candidates]

@@ -68,6 +68,13 @@ class Choice:
         last = self._last_executors.get(name)
         return min(candidates, key=lambda each: (each.left_us, each.setups, each is not last), default=None)
 
+    def by_policy(self, request: Request, candidates: Iterable[Executor]) -> Executor | None:
+        """Return the executor that the policy picks among a few."""
+        pool = ExecutorPool()
+        for executor in candidates:
+            pool.add(executor)
+        return self._policy.pick(pool, request, self._table, self._rng)
+
     def set_last(self, name: str, executor: Executor) -> None:
         if len(self._last_executors) >= MAX_LAST_EXECUTORS:
             self._last_executors.clear()

@@ -1,28 +1,32 @@
-"""When do the calls of a function with batches or `setup` leave the queue, and for which executor?
+"""When do the calls of a function with batches, `setup` or state leave the queue, and for which executor?
 
-Such a function has queues of its own, so its calls delay no others while it loads, or while a batch fills.
+Such a function has queues of its own. So its calls delay no others while it loads, while a batch fills, or
+while its executors are busy.
 
 1. A batch has the calls that wait when an executor gets room, in the order of the queue. They may be of any
    clients, but have one depth, one time limit and one consistency.
 2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
 3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
 4. A function with `setup` goes only to executors that have it ready (`replicas.py`).
-5. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
+5. In a DAG, a function that keeps state goes only to executors on which it is pinned.
+6. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
+from ray_sched.core.catalog.function_settings import Traits, traits_of
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import MAX_DEATHS, Replicas, ReplicasWanted
+from ray_sched.core.policies import Request
 from ray_sched.errors import NoResourcesError
 
 MAX_BATCH_BYTES: Final = 1 << 24
@@ -40,7 +44,8 @@ class Taken(NamedTuple):
 
 class FunctionQueues:
     """`bytes_of` returns the size of a call's arguments. `is_short` says whether the executor that is
-    reserved for short calls may run one. `preferred` returns the executor of a call's lock."""
+    reserved for short calls may run one. `preferred` returns the executor of a call's lock. `request_of`
+    returns what the policy gets for a call."""
 
     def __init__(
         self,
@@ -48,9 +53,11 @@ class FunctionQueues:
         waiting: WaitingCalls,
         executors: ExecutorTable,
         choice: Choice,
+        traits: Mapping[str, Traits],
         bytes_of: Callable[[Call], int],
         is_short: Callable[[Call, str], bool],
         preferred: Callable[[Call], Address | None],
+        request_of: Callable[[Call], Request],
     ) -> None:
         self.replicas = Replicas(executors)
         self.due_at = math.inf
@@ -61,6 +68,8 @@ class FunctionQueues:
         self._bytes_of = bytes_of
         self._is_short = is_short
         self._preferred = preferred
+        self._request_of = request_of
+        self._traits = traits
         self._size_in_dags = config.executor.batch_size
         self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
         self._passed = 0
@@ -70,6 +79,18 @@ class FunctionQueues:
         settings = self.replicas.settings_of(function)
         return bool(settings.batch_size or settings.replicas)
 
+    def needs_steps(self, functions: Iterable[str]) -> bool:
+        """Return whether a chain has a function with its own queue, so that no executor can run all of it."""
+        return any(self.has_settings(name) or self._keeps_state(name) for name in functions)
+
+    def _keeps_state(self, function: str) -> bool:
+        return traits_of(function, self._traits).keeps_state
+
+    def holders(self, queue: FunctionQueue) -> list[Executor]:
+        """Return our executors on which the function of a queue is pinned."""
+        pinned = self._executors.functions.get(queue.key.function, ())
+        return [each for each in pinned if each.takes_runs and each.kind == queue.kind]
+
     def queue_for(self, call: Call, kind: str, now: float) -> FunctionQueue | None:
         """Return the queue of a function's call; None if it waits in a usual one."""
         header = call.header
@@ -77,15 +98,16 @@ class FunctionQueues:
             self.replicas.settings_of(header.name),
             header.is_step and header.fields.step.batching,
         )
-        if not (settings.batch_size or settings.replicas or is_batching):
+        is_pinned = header.is_step and not settings.replicas and self._keeps_state(header.name)
+        if not (settings.batch_size or settings.replicas or is_batching or is_pinned):
             return None
         if settings.replicas:
             self.replicas.on_call(header.name, kind, now)
-        key = FunctionKey(header.name, kind)
+        key = FunctionKey(header.name, kind, is_pinned)
         if settings.batch_size or is_batching:
             is_alone = bool(call.failures or header.fields.repetition)
             limit_ms, consistency = header.options.time_limit_ms, header.fields.consistency
-            key = FunctionKey(header.name, kind, is_batching, is_alone, limit_ms, consistency)
+            key = FunctionKey(header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency)
         queue = self._waiting.by_function.get(key) or FunctionQueue(key)
         queue.has_setup = bool(settings.replicas)
         return queue
@@ -122,30 +144,41 @@ class FunctionQueues:
         if is_small and settings.batch_wait_s and now < (due_at := queue.oldest_at + settings.batch_wait_s):
             self.due_at = min(self.due_at, due_at)
             return None
-        pin, candidates = "", table.room[kind].available.items
-        if settings.replicas:
-            pin, candidates = self.replicas.ready(name, kind)
-        elif table.deep_room:
-            may_reserve = queue.deepest > 0 or self._is_short(queue.first(), kind)
-            deep = [
-                each
-                for each in table.deep_room
-                if each.kind == kind and (may_reserve or not each.is_reserved)
-            ]
-            candidates = candidates + deep
+        pin, candidates = self.replicas.ready(name, kind) if settings.replicas else ("", self._others(queue))
         able = [
             each
             for each in candidates
             if (each.has_room or (each in table.deep_room and queue.deepest >= each.least_depth))
             and not (is_small and each.batch_runs)
         ]
-        if queue.first().header.lock and (address := self._preferred(queue.first())) is not None:
-            able = [each for each in able if each.address == address and not each.runs] or able
-        if (executor := self._choice.least_busy(name, able)) is None:
+        if (executor := self._choose(queue, able)) is None:
             return None
         if pin and all(each is executor or each.runs for each in candidates):
             self.replicas.on_all_busy(name, kind, now)
         return executor, pin
+
+    def _others(self, queue: FunctionQueue) -> list[Executor]:
+        """Return the candidates for a function without `setup`."""
+        if queue.key.is_pinned:
+            return self.holders(queue)
+        kind, table = queue.kind, self._executors
+        if not table.deep_room:
+            return table.room[kind].available.items
+        may_reserve = queue.deepest > 0 or self._is_short(queue.first(), kind)
+        deep = [
+            each for each in table.deep_room if each.kind == kind and (may_reserve or not each.is_reserved)
+        ]
+        return table.room[kind].available.items + deep
+
+    def _choose(self, queue: FunctionQueue, able: list[Executor]) -> Executor | None:
+        if len(able) <= 1:
+            return able[0] if able else None
+        call = queue.first()
+        if call.header.lock and (address := self._preferred(call)) is not None:
+            able = [each for each in able if each.address == address and not each.runs] or able
+        if queue.key.is_pinned and (request := self._request_of(call)).references:
+            return self._choice.by_policy(request, able)
+        return self._choice.least_busy(queue.key.function, able)
 
     def _take_batch(self, queue: FunctionQueue, size: int) -> list[Call]:
         calls: list[Call] = []

@@ -1,15 +1,24 @@
-"""Which executors of the original Cloudburst get a DAG call, and which arguments can they read?
+"""Which calls may go to executors of the original Cloudburst, and which of these gets them?
 
-They do not report their load, and never say when a function of a DAG is done. So DAG calls go at once to the
-executors that hold the functions.
+Original executors report neither their load nor the end of a call, and ignore our fields of a message. So:
+
+1. Where a kind of executor has ours, too, a call goes to an original one only if it gets the same answer and
+   the same guarantees there. That holds if an original client calls a function of an original client. All
+   other calls wait for ours, however busy these are.
+2. Where a kind has only original executors, they get all calls. A call is refused if it asks for something
+   that they cannot keep (`promise_of`).
+3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
+   treated as in rule 2. The call then goes at once to the executors that hold the functions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
+from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.function_settings import OUR_FUNCTION, Traits, traits_of
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
@@ -24,27 +33,118 @@ class SharedArgumentError(BadMessageError):
     """An argument is in shared memory, and the executor may be an original one."""
 
 
-def runs_on_ours(table: ExecutorTable, plan: Plan) -> bool:
-    """Return whether a DAG runs on our executors.
+class OriginalExecutors:
+    """The rules above.
 
-    These can run functions that are not pinned there. But a function that is pinned only on original
-    executors has to run there.
+    `may_come` says whether our executors of a kind will start or restart. `has_settings` says whether a
+    function has batches or `setup`.
     """
-    if not table.ours:
-        return False
-    if len(table.ours) == len(table.executors):
-        return True
-    for name in plan.names:
-        holders = table.functions.get(name)
-        if holders is not None and not any(executor.takes_runs for executor in holders):
+
+    def __init__(
+        self,
+        table: ExecutorTable,
+        traits: Mapping[str, Traits],
+        may_come: Callable[[str, float], bool],
+        has_settings: Callable[[str], bool],
+    ) -> None:
+        self._table = table
+        self._traits = traits
+        self._may_come = may_come
+        self._has_settings = has_settings
+
+    @property
+    def are_known(self) -> bool:
+        """Whether the table has an executor that may be an original one."""
+        return len(self._table.ours) < len(self._table.executors)
+
+    def check_function(self, header: Header, kind: str, now: float) -> None:
+        """Raise BadMessageError if a new call has only original executors, and would lose a guarantee."""
+        if not self._has_ours(kind, now) and (promise := self._promise_of(header, [header.name])):
+            executors = self._table.executors.values()
+            if any(each.reported and each.kind == kind for each in executors):
+                raise BadMessageError(
+                    f"{header.name!r} would run on an original executor, which {promise}: add an executor of "
+                    "ray_sched"
+                )
+
+    def check_dag(self, header: Header, plan: Plan, now: float) -> None:
+        """As `check_function`, for a DAG."""
+        promise = self._promise_of(header, plan.names)
+        if promise and self._has_original_holder(plan) and not self.runs_on_ours(plan, now):
+            raise BadMessageError(
+                f"DAG {plan.name!r} is pinned on an original executor, which {promise}: create it again when "
+                "executors of ray_sched have room for it"
+            )
+
+    def may_run(self, call: Call, kind: str, now: float) -> bool:
+        """Return whether an original executor may get the call of a function."""
+        header = call.header
+        if self._has_ours(kind, now):
+            return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
+        return not header.is_step and not self._needs_ours(call, [header.name])
+
+    def get_dag(self, call: Call, plan: Plan, was_for_ours: bool, now: float) -> bool:
+        """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.
+
+        A call that `was_for_ours` waits until ours are back, unless original ones have its functions by now.
+        """
+        if self.runs_on_ours(plan, now) or self._needs_ours(call, plan.names):
             return False
-    return True
+        return not was_for_ours or self._has_original_holder(plan)
+
+    def _traits_of(self, function: str) -> Traits:
+        return traits_of(function, self._traits)
+
+    def _has_ours(self, kind: str, now: float) -> bool:
+        table = self._table
+        if table.reporting[kind].items or self._may_come(kind, now):
+            return True
+        return any(table.executors[address].kind == kind for address in table.ours)
+
+    def _needs_ours(self, call: Call, functions: Iterable[str]) -> bool:
+        """Original executors read no inputs. After a failed attempt here, the client would count anew."""
+        has_inputs = bool(call.inputs) or call.header.fields.has_futures
+        return has_inputs or bool(call.failures or self._promise_of(call.header, functions))
+
+    def _promise_of(self, header: Header, functions: Iterable[str]) -> str:
+        if any(map(self._has_settings, functions)):
+            return "knows neither batch_size nor setup"
+        return promise_of(header)
+
+    def runs_on_ours(self, plan: Plan, now: float) -> bool:
+        """Return whether our executors can run all functions of a DAG."""
+        if self._table.ours and not self.are_known:
+            return True
+        for function in plan.functions:
+            holders = self._table.functions.get(function.name)
+            if holders is None:
+                is_on_ours = bool(self._table.ours)
+            elif any([executor.takes_runs for executor in holders]):
+                is_on_ours = True
+            else:
+                is_free = self._traits_of(function.name) == OUR_FUNCTION
+                is_on_ours = is_free and self._has_ours(function.kind, now)
+            if not is_on_ours:
+                return False
+        return True
+
+    def _has_original_holder(self, plan: Plan) -> bool:
+        """An executor that has not reported yet may be ours."""
+        holders = (executor for name in plan.names for executor in self._table.functions.get(name) or ())
+        return any(executor.reported and not executor.takes_runs for executor in holders)
 
 
-def is_held_by_originals(table: ExecutorTable, plan: Plan) -> bool:
-    """Return whether one of a DAG's functions is on an executor that has reported as an original one."""
-    holders = (executor for name in plan.names for executor in table.functions.get(name) or ())
-    return any(executor.reported and not executor.takes_runs for executor in holders)
+def promise_of(header: Header) -> str:
+    """Return why an original executor cannot keep what a call asks for; "" if it can."""
+    if header.options.time_limit_ms:
+        return "cannot stop a call at its time limit"
+    if header.is_ruled:
+        return "does not report the end of a call, so the call can have neither a limit nor a lock"
+    if header.is_job:
+        return "does not report the end of a call, so the call cannot be a job"
+    if header.fields.stream:
+        return "sends no stream"
+    return ""
 
 
 def pick_holders(

@@ -202,7 +202,7 @@ def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
     group = Group(1)
     assert group.call()  # its end is never reported
     group.original(0)
-    group.call("g")
+    group.call("g", caller="", reply_to="")
     ((executor, _, message),) = group.effects.to_originals
     assert (executor.address, cb.FunctionCall.FromString(message).name) == (FIRST, "g")
 

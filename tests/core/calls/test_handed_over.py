@@ -45,6 +45,20 @@ def test_a_call_gets_one_error_if_any_of_its_executors_ends(group: Group) -> Non
     assert (len(group.effects.fallbacks), group.calls) == (1, {})
 
 
+def test_a_status_after_a_restart_ends_only_the_one_shot_calls_of_the_earlier_ingress(group: Group) -> None:
+    group.table.book(group.table.executors["10.0.0.1", 1])
+    group.call("f", "earlier")
+    group.call(CHAIN, "chain")
+    group.now += LAST_SENDS_S + 1
+    group.call(CHAIN, "last")
+    group.restart()
+    group.now += 1
+    group.original(0, "a", "b")
+    group.call("f", "new")
+    group.owner.handed_over.on_between_calls(("10.0.0.1", 0), group.now)
+    assert errors(group).keys() == {"earlier", "last"}
+
+
 def test_the_next_ingress_stores_the_error_of_a_call_that_was_given_up(group: Group) -> None:
     group.call(CHAIN, "1")
     group.owner.handed_over.on_executor_ended(("10.0.0.1", 0), group.now)

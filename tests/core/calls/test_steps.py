@@ -63,12 +63,47 @@ def test_a_running_call_keeps_its_dag_if_that_is_replaced(group: Group) -> None:
     assert functions(group.finish(b) + group.finish(c)) == ["d"]
 
 
-def test_several_sinks_give_the_result_of_the_last_one(group: Group) -> None:
+def test_the_caller_gets_the_result_of_the_first_sink_while_the_others_go_on(group: Group) -> None:
     b, c = branches(group, "fork")
+    group.finish(c, "first")
+    assert group.answers == {"1": [value("first")]}
+    group.restart()
+    assert not b.is_cancelled
+    group.finish(b, "last")
+    assert {*group.answers["1"]} == {value("first")} and group.calls["1"].answer == value("first")
+
+
+@pytest.mark.parametrize("first", ["first", "large" * 20_000])
+def test_the_key_of_the_result_gets_each_sink_before_the_caller_does(group: Group, first: str) -> None:
+    b, c = branches(group, "fork", result_key="out")
+    group.finish(c, first)
+    assert not group.answers
+    assert group.store() == {"out": value(first)} and group.answers == {"1": [value(first)]}
+    group.finish(b, "last")
+    assert group.store() == {"out": value("last")} and {*group.answers["1"]} == {value(first)}
+
+
+def test_an_original_client_finds_the_first_result_in_the_store(group: Group) -> None:
+    _, c = branches(group, "fork", caller="", reply_to="")
+    group.finish(c, "first")
+    assert group.store() == {"1": value("first")}
+
+
+def test_the_first_result_waits_while_another_sink_needs_files_of_the_caller(group: Group) -> None:
+    given = cb.DagCall(function_args={"b": cb.Arguments(values=[cb.Value(shared="file")])})
+    (a,) = group.submit(header("fork", is_dag=True, has_files=True), "1", given=given.SerializeToString())
+    b, c = sorted(group.finish(a), key=lambda run: run.function)
     group.finish(c, "first")
     assert not group.answers
     group.finish(b, "last")
-    assert group.answers == {"1": [value("last")]}
+    assert group.answers == {"1": [value("first")]}
+
+
+def test_a_job_fails_if_a_later_sink_does(group: Group) -> None:
+    b, c = branches(group, "fork", detached=True)
+    group.finish(c, "first")
+    group.end(b)
+    assert group.calls["1"].detail == (pb.Outcome.FAILED, "it broke")
 
 
 def test_a_response_address_gets_the_result_of_each_sink(group: Group) -> None:

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from ray_sched.config import PolicyConfig
+from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_FUNCTION
 from ray_sched.core.pins.events import (
     Effect,
     Forget,
@@ -411,3 +412,29 @@ def test_where_executors_hold_any_number_of_functions_only_new_dags_need_one() -
     assert not c.answer(True, first)
     assert finished(c.answer(True, second)).pins
     assert c.pinning.needed() == {} and not c.pinning.holders()
+
+
+def test_replicas_that_others_have_pinned_leave_with_the_last_dag_of_their_function() -> None:
+    cluster = Cluster(A)
+    cluster.create("d", "f")
+    cluster.answer(True)
+    cluster.status(B, "f")
+    cluster.status(C, "g")
+    effects = cluster.pinning.release("d", cluster.now, unused=["f"])
+    assert effects == [SendUnpin(A, "f"), SendUnpin(B, "f")]
+    cluster.status(B)
+    assert [pin.address for pin in cluster.create("next", "h")] == [B]
+
+
+def test_a_function_of_our_client_is_pinned_on_our_executor_if_that_has_room() -> None:
+    cluster = Cluster(A, B)
+    cluster.table.on_status(Status(*C, takes_runs=True), cluster.now)
+    pins = cluster.create("d", *[PinRequest(name, traits=OUR_FUNCTION) for name in "fg"])
+    assert [pin.address == C for pin in pins] == [True, False]
+
+
+def test_an_idle_executor_stays_only_for_a_function_with_state() -> None:
+    cluster = Cluster(A, B, local=True, capacity=0)
+    requests = PinRequest("f", traits=OUR_FUNCTION), PinRequest("g", traits=ORIGINAL_FUNCTION)
+    _, with_state = cluster.create("d", *requests)
+    assert cluster.pinning.holders() == {with_state.address}

@@ -145,6 +145,8 @@ def test_original_executors_get_no_call_of_a_batch_function() -> None:
     group = group_with(0, b=FunctionSettings(4))
     group.original(0, "a", "b", "c")
     for name in "b", CHAIN:
-        with pytest.raises(BadMessageError, match="'b' has batch_size or setup, which original executors"):
+        with pytest.raises(
+            BadMessageError, match="original executor, which knows neither batch_size nor setup"
+        ):
             group.call(name)
     assert not group.effects.to_originals

@@ -120,7 +120,7 @@ def test_held_calls_count_against_the_size_of_the_queue():
 def test_original_executors_are_refused_in_words():
     group = Group()
     group.original(0)
-    with pytest.raises(BadMessageError, match="original executors"):
+    with pytest.raises(BadMessageError, match=r"original executor, .* neither a limit nor a lock"):
         group.call(lock="stock")
 
 

@@ -124,6 +124,11 @@ class FakeExecutor:
             self._left = not running
             self._send_status(utilization)
 
+    def restart(self, pusher: Pusher) -> None:
+        """Report as the next process of this executor does: without functions, and on a new connection."""
+        self._pusher = pusher
+        self.report(functions=[])
+
     def answer_held(self, function: str = "", *, accept: bool = True) -> int:
         """Answer the pins that were held back, of one function or of all. Returns how many."""
         with self._lock:

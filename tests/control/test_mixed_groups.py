@@ -1,0 +1,200 @@
+"""Groups with both kinds of executors, and pins beside a management node."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+
+import ray_sched
+from ray_sched.cluster import names
+from ray_sched.serialization.values import dumps
+from tests.control.neighbours import HOST, Neighbours
+from tests.waiting import WAIT_S, eventually
+from tests.wire.fakes import LegacyClient, Pusher
+from tests.wire.fakes import messages as m
+
+
+@pytest.fixture
+def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
+    with ExitStack() as stack:
+        yield Neighbours(stack, tmp_path)
+
+
+def calls_of(client: ray_sched.Client, seed: int, folder: Path) -> list[ray_sched.Future[Any]]:
+    """Make calls that an original executor would answer differently. Each run adds a line to a file."""
+
+    def runs(name: str) -> int:
+        with (folder / name).open("a+") as file:
+            file.write("run\n")
+            file.seek(0)
+            return len(file.readlines())
+
+    def flaky(name: str) -> str:
+        if runs(name) < 3:
+            raise ConnectionError("not yet")
+        return "at last"
+
+    def by_keyword(name: str, *, factor: int) -> int:
+        return runs(name) * factor
+
+    async def later(name: str) -> int:
+        return runs(name)
+
+    def items(name: str) -> Iterator[int]:
+        yield from (runs(name), 2)
+
+    makers: list[Callable[[str], ray_sched.Future[Any]]] = [
+        client.function(flaky).options(retries=3, detached=True),
+        client.function(flaky),
+        lambda name: client.submit(by_keyword, name, factor=7),
+        lambda name: client.submit(later, name),
+        lambda name: client.submit(items, name),
+        lambda name: client.submit(lambda name, pair: (runs(name), pair), name, (1, 2)),
+        lambda name: client.submit(lambda name: {runs(name), 5}, name),
+        lambda name: client.submit(lambda name: (runs(name), bool(ray_sched.library().getid())), name),
+        lambda name: client.function(runs).options(time_limit_s=600, key=f"{folder}/{name}")(name),
+    ]
+    folder.mkdir()
+    chosen = makers + random.Random(seed).choices(makers, k=15)
+    return [make(str(number)) for number, make in enumerate(chosen)]
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed: int, tmp_path: Path) -> None:
+    neighbours.our_executor()
+    original, client, gate = neighbours.original_executor(), neighbours.client, tmp_path / "gate"
+
+    def outcomes(futures: list[ray_sched.Future[Any]], folder: Path) -> tuple[list[Any], dict[str, str]]:
+        answers = [repr(future.exception(WAIT_S) or future.result()) for future in futures]
+        return answers, {file.name: file.read_text() for file in folder.iterdir()}
+
+    def block() -> None:
+        while not gate.exists():
+            time.sleep(0.01)
+
+    when_idle = outcomes(calls_of(client, seed, tmp_path / "idle"), tmp_path / "idle")
+    blocker = client.submit(block)
+    eventually(blocker.running, "our executor is busy")
+    futures = calls_of(client, seed, tmp_path / "busy")
+    eventually(lambda: neighbours.actors[names.INGRESS].status()["waiting_calls"] == len(futures), "all wait")
+    gate.touch()
+    assert outcomes(futures, tmp_path / "busy") == when_idle
+    expected = ["'at last'", "ConnectionError('not yet')", "7", "1", "[1, 2]", "(1, (1, 2))", "{1, 5}"]
+    assert when_idle[0][:7] == expected and not original.received("call")
+
+
+@pytest.mark.parametrize("closes", [True, False], ids=["killed", "machine failed"])
+def test_a_call_goes_on_or_fails_if_its_original_executor_restarts(
+    neighbours: Neighbours, closes: bool
+) -> None:
+    processes = [neighbours.stack.enter_context(closing(Pusher())) for _ in range(3)]
+    executor = neighbours.original_executor(pusher=processes[0], reports_calls=False)
+    future = neighbours.client.function(abs).options(retries=1)(-1)
+    for attempt in 1, 2:
+        executor.wait_for("call", attempt)
+        if closes:
+            processes[attempt - 1].close()
+        executor.restart(processes[attempt])
+    with pytest.raises(ray_sched.ExecutorDiedError):
+        future.result(WAIT_S)
+    assert len(executor.received("call")) == 2
+
+
+def test_a_status_that_crosses_a_call_does_not_fail_it(neighbours: Neighbours) -> None:
+    executor = neighbours.original_executor(reports_calls=False)
+    future = neighbours.client.submit(abs, -1)
+    (call,) = executor.wait_for("call")
+    executor.report()
+    neighbours.await_reports()
+    assert not neighbours.client._kvs.existing([call.response_key])
+    neighbours.client._kvs.put_bytes(call.response_key, dumps(1))
+    assert future.result(WAIT_S) == 1
+
+
+@pytest.mark.parametrize("registrar", ["original", "ours", "ours, then original"])
+def test_a_class_in_a_dag_counts_all_calls_in_one_object(neighbours: Neighbours, registrar: str) -> None:
+    class Counter:
+        def __init__(self, library: object) -> None:
+            self.count = 0
+
+        def run(self, library: object) -> int:
+            time.sleep(0.005)
+            self.count += 1
+            return self.count
+
+    for tid in range(3):
+        neighbours.our_executor(tid)
+    with LegacyClient(HOST) as original:
+        if registrar == "ours":
+            neighbours.client.register((Counter, ()), "counter")
+        else:
+            if registrar != "original":
+                neighbours.client.register(lambda library: 0, "counter")
+            body = m.Value(body=cloudpickle.dumps((Counter, ()))).SerializeToString()
+            assert original.create_function("counter", body).success
+        assert original.create_dag("count", ["counter"]).success
+        keys = [original.call_dag("count").response_id for _ in range(40)]
+    eventually(lambda: len(neighbours.client._kvs.existing(keys)) == 40, "all calls have ended")
+    assert [*map(neighbours.client.get, keys)] == [*range(1, 41)]
+    traits = neighbours.actors[names.SCHEDULER]._catalog._store.traits(["counter"])
+    assert traits["counter"] == (registrar == "ours", True), "a restarted Scheduler reads the same"
+
+
+def test_a_replica_of_the_management_node_is_unpinned_with_its_last_dag(neighbours: Neighbours) -> None:
+    client, policy = neighbours.client, neighbours.actors[names.POLICY]
+    client.register(lambda library: 1, "f")
+    for tid, name in enumerate(["first", "second"]):
+        neighbours.original_executor(tid)
+        client.register_dag(name, ["f"])
+    replica = neighbours.original_executor(2)
+    replica.report(functions=["f"])
+    eventually(lambda: ("f", (replica.ip, 2)) in policy.locations(), "the replica is known")
+    client.delete_dag("first")
+    assert ("f", (replica.ip, 2)) in policy.locations()
+    client.delete_dag("second")
+    assert [pin.name for pin in replica.wait_for("unpin")] == ["f"]
+    for name in "gh":
+        client.register(lambda library: 1, name)
+    client.register_dag("all three", ["f", "g", "h"])
+
+
+def unnamed_dag(client: ray_sched.Client, number: int) -> Any:
+    add = client.function(lambda x: x + number)
+
+    def whole(x: int) -> Any:
+        return add(x)
+
+    return client.dag(whole)
+
+
+def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours) -> None:
+    neighbours.our_executor()
+    made = []
+    for number in range(3):
+        with ray_sched.connect(HOST) as program:
+            made.append((dag := unnamed_dag(program, number)).name)
+            assert dag(10).result(WAIT_S) == 10 + number
+            (function,) = dag._registration.inputs
+        eventually(lambda: neighbours.actors[names.INGRESS].ended_programs({program.calls.program}))
+    eventually(lambda: not neighbours.actors[names.POLICY].locations(), "no pin is left")
+    assert neighbours.client.call_dag(made[-1], {function: [1]}).result(WAIT_S) == 3, "jobs may still call it"
+
+
+def test_an_original_executor_keeps_such_a_pin_until_its_calls_have_results(neighbours: Neighbours) -> None:
+    executor = neighbours.original_executor()
+    with closing(ray_sched.connect(HOST)) as program:
+        unnamed_dag(program, 1)(10)
+        (schedule,) = executor.wait_for("schedule")
+    eventually(lambda: neighbours.actors[names.INGRESS].ended_programs({program.calls.program}))
+    with pytest.raises(ray_sched.NoResourcesError):
+        _ = unnamed_dag(neighbours.client, 2).name
+    assert not executor.received("unpin")
+    neighbours.client._kvs.put_bytes(schedule.id, dumps(11))
+    executor.wait_for("unpin")
