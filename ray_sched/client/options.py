@@ -9,7 +9,8 @@ from typing import Any, Final, TypedDict
 
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire.codec import parse
+from ray_sched.wire.codec import is_too_long, parse, too_long
+from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 
 OF_FUNCTIONS: Final = "ray_sched/options/"
 """With a name: the key of the `CallOptions` that `@ray_sched.function` has given that function."""
@@ -88,6 +89,8 @@ class Options:
         for name, allowed in _ALLOWED.items():
             if not is_allowed[name]:
                 raise BadMessageError(f"{name} = {getattr(self, name)!r} is not allowed: {allowed}")
+        if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
+            raise too_long("the key", self.key, MAX_CALL_KEY_BYTES)
         if self.at is not None:
             if self.delay_s is not None:
                 raise BadMessageError("give delay_s or at, not both")

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from ray_sched.config.cores import usable_cores
+from ray_sched.wire import sizes
 from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import LAYOUTS, Layout
 
@@ -82,7 +83,7 @@ class SchedulerConfig:
     )
     max_waiting_bytes: int = setting(2**30, "Total size of the calls that may wait for executors.", minimum=0)
     max_message_bytes: int = setting(
-        256 * 2**20,
+        sizes.MAX_MESSAGE_BYTES,
         "Size of the largest call, function or DAG. One that is up to twice as large is refused with a "
         "reason; anything larger closes the client's connection.",
         minimum=1024,
@@ -315,10 +316,10 @@ class Constants:
     reservation_check_s: float = 15.0
     """Period in which Ray's placement groups are compared with the pins."""
 
-    max_control_bytes: int = 4 * 2**20
+    max_control_bytes: int = sizes.MAX_CONTROL_BYTES
     """Size of the largest message that is not a call, function or DAG."""
-    max_name_bytes: int = 1024
-    """Size of the longest name, key or id."""
+    max_name_bytes: int = sizes.MAX_NAME_BYTES
+    """Size of the longest name or id."""
     max_executors: int = 20_000
     """Executors that may be known at once. Statuses of further ones are dropped."""
     remembered: int = 10_000

@@ -35,7 +35,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
-from ray_sched.wire.codec import OK, Reply, parse, parse_text, refusal
+from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
 
 log = logging.getLogger(__name__)
 
@@ -134,6 +134,7 @@ class SchedulerActor:
     def _reply_to(self, port: int, body: bytes) -> Reply:
         if port == ports.FUNCTION_CREATE:
             function = parse(cb.Function, body)
+            check_texts(function, self._config.constants.max_name_bytes)
             self._catalog.create_function(function)
             return OK._replace(registered="" if function.expires else function.name)
         elif port == ports.LIST:

@@ -30,7 +30,8 @@ from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
-from ray_sched.wire.codec import OK, Reply, check_names, parse, refusal
+from ray_sched.wire.calls_pb2 import CallHeader
+from ray_sched.wire.codec import OK, Reply, check_names, check_texts, parse, refusal
 
 log = logging.getLogger(__name__)
 
@@ -300,7 +301,8 @@ class JobHandler:
 
     def on_schedule(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.Schedule, body)
-        check_names(self._max_name_bytes, message.name, message.cron, message.timezone)
+        check_texts(message, self._max_name_bytes)
+        check_texts(parse(CallHeader, message.header), self._max_name_bytes)
         row = self.schedules.row_of(message, now)
         if self.file.is_durable and row != self.schedules.by_name.get(row.name):
             self.file.check_room(message.ByteSize())

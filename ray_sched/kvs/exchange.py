@@ -28,8 +28,9 @@ from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, Ra
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice, type_name
 from ray_sched.kvs.value_parts import NoTransferError
 from ray_sched.wire import anna_pb2 as anna
-from ray_sched.wire.codec import parse
+from ray_sched.wire.codec import is_too_long, parse, too_long
 from ray_sched.wire.ports import KVS_ROUTING, tcp
+from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 
 Results = dict[str, Lattice | None]
 M = TypeVar("M", anna.KeyAddressResponse, anna.KeyResponse)
@@ -355,6 +356,8 @@ class Exchange:
                     operation.results[key] = parse_lattice(result.lattice_type, result.payload)
                 except BadMessageError as bad:
                     operation.errors.append(BadMessageError(f"the value of the key {key!r}: {bad}"))
+        elif error == anna.LATTICE and is_too_long(key, MAX_STORE_KEY_BYTES):
+            operation.errors.append(too_long(f"the key {key[:30]!r}...", key, MAX_STORE_KEY_BYTES))
         elif error == anna.LATTICE:
             held = f"the key {key!r} does not take a {type_name(sent.lattice_type)} lattice, because it holds"
             advice = "an original Anna deletes only values from `put`" if sent.remove else "delete it first"

@@ -18,13 +18,15 @@ from typing import Final, TypeVar
 
 from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import KvsError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, split
 from ray_sched.kvs.value_rows import Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
+from ray_sched.wire.codec import is_too_long
+from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -153,13 +155,17 @@ class Store:
         replaces such a value.
 
         The write is committed on return, or at the end of the surrounding batch. After
-        LatticeMismatchError, StoreFullError or KvsError nothing has changed.
+        LatticeMismatchError, StoreFullError, KvsError, or BadMessageError for a long key, nothing has
+        changed.
         """
         if self._batch is None:
             with self.batch():
                 self.put(key, lattice, ttl_s, replaces=replaces)
             return
         value = self._values.get(key)
+        if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
+            self._discard_unless(None, lattice)
+            raise BadMessageError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
         is_replaced = (
             replaces and lattice.type == anna.SET and value is not None and value.kind.type == anna.LWW
         )

@@ -312,15 +312,19 @@ class _Pages:
         """Return the whole body. Raises ProblemError: a call with a part of it would get wrong arguments."""
         if _may_hide_body(request):
             raise ProblemError(411, "send Content-Length with HTTP/1.0, also if the body is empty")
+        self._check_body(int(request.scope[HEADERS].get("content-length", 0)))
         parts, size = [], 0
         while (message := await request.receive())["type"] == "http.request":
             parts.append(message.get("body", b""))
             size += len(parts[-1])
-            if size > self._max_bytes:
-                raise ProblemError(413, f"the limit is {self._max_bytes} bytes (scheduler.max_message_bytes)")
+            self._check_body(size)
             if not message.get("more_body"):
                 return b"".join(parts)
         raise ProblemError(400, "the connection was closed before the body was complete")
+
+    def _check_body(self, size: int) -> None:
+        if size > self._max_bytes:
+            raise ProblemError(413, f"the limit is {self._max_bytes} bytes (scheduler.max_message_bytes)")
 
 
 def _may_hide_body(request: Request) -> bool:

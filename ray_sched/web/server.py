@@ -12,6 +12,7 @@ from starlette.types import ASGIApp
 
 from ray_sched.config import PAGE_PORT
 from ray_sched.errors import ConfigError, PortTakenError
+from ray_sched.wire.sizes import MAX_HTTP_HEAD_BYTES
 from ray_sched.wire.sockets import keep_alive
 
 MOST_PAGES: Final = 100
@@ -19,8 +20,6 @@ MOST_PAGES: Final = 100
 IDLE_S: Final = 620
 """Time after which an idle connection is closed. A proxy has to close it first, or its next request may meet
 our close and get status 502. Caddy keeps idle connections for 120 s, Google's load balancers for 600 s."""
-MAX_HEAD_BYTES: Final = 256 * 1024
-"""Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""
 
 
 def create_server(app: ASGIApp) -> uvicorn.Server:
@@ -30,7 +29,7 @@ def create_server(app: ASGIApp) -> uvicorn.Server:
         app,
         # httptools is faster, but drops the body of a request with an Upgrade header.
         http="h11",
-        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
+        h11_max_incomplete_event_size=MAX_HTTP_HEAD_BYTES,
         loop="asyncio",
         ws="none",
         lifespan="off",

@@ -9,12 +9,14 @@ second part to the reply.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from ray_sched import errors
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 
 WANTS_REASON: Final = b"ray_sched:reason"
 
@@ -71,6 +73,9 @@ ERRORS: Final[dict[int, type[errors.RefusedError]]] = {
 }
 """The exception that clients raise for a code."""
 
+_BODIES: Final = frozenset(("arguments", "function_args", "signature"))
+"""Fields that only the size of their message limits."""
+
 M = TypeVar("M", bound=Message)
 
 
@@ -99,8 +104,39 @@ def check_names(limit: int, *names: str) -> None:
     """Raise BadMessageError for a name of more than `limit` bytes: many names are kept for a while."""
     for name in names:
         if is_too_long(name, limit):
-            size = len(name.encode())
-            raise errors.BadMessageError(f"a name or key of {size} bytes: the limit is {limit}")
+            raise too_long(f"the name {name[:30]!r}...", name, limit)
+
+
+def too_long(what: str, text: str, limit: int) -> errors.BadMessageError:
+    size = len(text.encode())
+    return errors.BadMessageError(
+        f"{what} has {size} bytes: the limit is {limit}; use a shorter one, or its hash"
+    )
+
+
+def check_texts(message: Message, limit: int) -> None:
+    """Raise BadMessageError if a text in a message, or in one within it, has more than `limit` bytes. A
+    call's `key` may be longer."""
+    for field, text in _texts(message):
+        most = MAX_CALL_KEY_BYTES if field == "key" else limit
+        if is_too_long(text, most):
+            raise too_long(f"the field {field!r}", text, most)
+
+
+def _texts(message: Message) -> Iterator[tuple[str, str]]:
+    for field, value in message.ListFields():
+        if field.name not in _BODIES and field.type in (field.TYPE_STRING, field.TYPE_MESSAGE):
+            for item in _items(value):
+                yield from [(field.name, item)] if isinstance(item, str) else _texts(item)
+
+
+def _items(value: Any) -> list[Any]:
+    """Return the texts and messages in a field, which may be repeated, or a map."""
+    if isinstance(value, (str, Message)):
+        return [value]
+    if hasattr(value, "values"):
+        return [each for each in (*value, *value.values()) if isinstance(each, (str, Message))]
+    return [*value]
 
 
 # --- protobuf by hand ---

@@ -53,3 +53,8 @@ def test_stored_options_without_the_newer_fields_work() -> None:
     loaded = pickle.loads(pickle.dumps(old))
     assert {loaded} == {Options(retries=2)}
     assert loaded.changed({"lock": "a"}).message() == Options(retries=2, lock="a").message()
+
+
+def test_a_long_key_is_refused_before_it_is_sent() -> None:
+    with pytest.raises(BadMessageError, match="the key has 5000000 bytes: the limit is 65536"):
+        Options(key="k" * 5_000_000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -143,6 +144,13 @@ def test_pins_that_take_longer_than_the_request_are_released(
     executor.wait_for("unpin", 2)
     assert client.create_dag("dag", [FUNCTION]).success
     assert client.delete_dag("dag").success
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_function_with_a_long_name_is_refused(actors: Actors, expires: bool) -> None:
+    function = cb.Function(name="f" * 2000, body=b"never run", expires=expires).SerializeToString()
+    reply = actors[names.SCHEDULER].request_function(ports.FUNCTION_CREATE, function, math.inf)
+    assert "the field 'name' has 2000 bytes: the limit is 1024" in reply.reason
 
 
 def test_requests_that_arrive_after_their_deadline_have_no_effect(

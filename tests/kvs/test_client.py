@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.errors import ConfigError, KvsError, LatticeMismatchError, TimedOutError
+from ray_sched.errors import BadMessageError, ConfigError, KvsError, LatticeMismatchError, TimedOutError
 from ray_sched.kvs import client as client_module
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import (
@@ -24,6 +24,7 @@ from ray_sched.kvs.lattices import (
 )
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Mailbox
 
@@ -45,6 +46,15 @@ def test_lattices_of_all_types_are_written_and_read(client: KvsClient, server: K
     assert client.get_many([*LATTICES, "missing"]) == {**LATTICES, "missing": None}
     assert server.stats()["requests"] == requests + 1
     assert client.get_many([]) == {}
+
+
+@pytest.mark.parametrize("size", [1, 1_000_000], ids=["small", "in parts"])
+def test_the_store_refuses_a_long_key(client: KvsClient, server: KvsServer, size: int) -> None:
+    with pytest.raises(BadMessageError, match=r"the key 'k{30}'\.\.\. has 5000000 bytes: the limit is"):
+        client.put_bytes("k" * 5_000_000, bytes(size))
+    assert server.stats()["keys"] == 0
+    client.put_bytes("k" * MAX_STORE_KEY_BYTES, b"v")
+    assert client.get_bytes("k" * MAX_STORE_KEY_BYTES) == b"v"
 
 
 def test_bytes_are_last_writer_wins_values(client: KvsClient) -> None:

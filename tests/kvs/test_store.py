@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import KvsError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
 from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.value_parts import PART_BYTES
@@ -219,6 +219,22 @@ def test_keys_expire_also_after_a_restart(tmp_path: Path) -> None:
             store.expire()
             assert sorted(store.keys()) == keys
     assert list(contents(path)) == ["stays"]
+
+
+def test_a_long_key_from_an_earlier_version_stays_usable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, key = str(tmp_path / "store.db"), "k" * 5_000_000
+    with monkeypatch.context() as patch, closing(Store(path)) as store:
+        patch.setattr("ray_sched.kvs.store.MAX_STORE_KEY_BYTES", len(key))
+        store.put(key, LWW(1, b"old"))
+    with closing(Store(path)) as store:
+        assert store.get(key) == LWW(1, b"old")
+        store.put(key, LWW(2, b"new"))
+        assert store.get(key) == LWW(2, b"new")
+        store.remove(key)
+        with pytest.raises(BadMessageError, match="a new key may have"):
+            store.put(key, LWW(3, b"again"))
 
 
 def test_a_full_store_takes_only_what_makes_it_smaller() -> None:

@@ -143,6 +143,7 @@ def test_a_complete_request_is_a_call(sent: bytes, arguments: bytes) -> None:
         pytest.param(head(version="1.0", path="/dags/d") + b"[12]", 411, id="the same for a DAG"),
         pytest.param(head(CHUNKED) + b"[12]\r\n", 400, id="no chunk"),
         pytest.param(head("Content-Length: 0", LENGTH) + b"[12]", 400, id="two lengths"),
+        pytest.param(head("Content-Length: 1000000000"), 413, id="too large, before it is sent"),
         pytest.param(head("Transfer-Encoding: gzip") + b"[12]", 400, id="unknown coding"),
         pytest.param(head(CHUNKED) + b"800\r\n" + b" " * 0x800 + b"\r\n" + CHUNKS, 413, id="too large"),
     ],

@@ -17,6 +17,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.calls.call import Call
+from ray_sched.wire.codec import check_names
+from ray_sched.wire.sizes import MAX_NAME_BYTES
 
 ID_LENGTH: Final = 16
 DETACHED: Final = "x"
@@ -115,9 +117,10 @@ class Programs:
     def reported(self, id: str, address: str, name: str, connection: int, now: float) -> None:
         known = self._known.get(id)
         if known is None:
+            check_names(MAX_NAME_BYTES, id, address)
             known = self._known[id] = _Known(0, Program(id, address))
             self._save(known, 0.0)
-            self.names[id[:-1]] = name
+            self.names[id[:-1]] = name[:MAX_NAME_BYTES]
             if len(self.names) > MAX_NAMES:
                 self.names.popitem(last=False)
         elif known.program.closed_at:

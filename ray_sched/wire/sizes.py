@@ -1,0 +1,21 @@
+"""The largest names and bodies that a group accepts, in bytes. `docs/operate.md` lists them.
+
+The limits hold for what is new. What an earlier version has stored stays usable, however long its names are.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_NAME_BYTES: Final = 1024
+"""Every name and id, and any other text that describes a call."""
+MAX_CALL_KEY_BYTES: Final = 1 << 16
+"""The option `key`. Programs put URLs and queries there."""
+MAX_STORE_KEY_BYTES: Final = 1 << 20
+"""A key of the store. That of an entry of a shared dictionary contains the entry."""
+MAX_CONTROL_BYTES: Final = 1 << 22
+"""A message that is not a call, a function, a DAG or a result."""
+MAX_MESSAGE_BYTES: Final = 1 << 28
+"""A call, a function or a DAG, unless `scheduler.max_message_bytes` is set."""
+MAX_HTTP_HEAD_BYTES: Final = 1 << 18
+"""Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""
