@@ -36,6 +36,10 @@ class Schedules:
 
     def restore(self) -> None:
         self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
+        for call in self._ledger.owner.table.calls.values():  # the journal may have a job that the disk lacks
+            row = self.by_name.get(call.header.fields.schedule) if call.header.is_job else None
+            if row is not None and call.state != DONE and (at := _time_of(call.id)) >= row.next_at:
+                self.set(row.name, row._replace(last_job=call.id, last_at=at))
 
     def on_step(self, now: float) -> None:
         """The clock has made a step, or may have before this process began."""
@@ -91,7 +95,8 @@ class Schedules:
         ledger, cron = self._ledger, Cron(row.cron, row.timezone)
         at = cron.latest(row.next_at, unix_s)
         id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
-        if (before := ledger.recall_id(row.last_job, now)) is not None and before.state != DONE:
+        before = None if row.last_job == id else ledger.recall_id(row.last_job, now)
+        if before is not None and before.state != DONE:
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
         if ledger.recall_id(id, now) is None:
             [call] = ledger.owner.table.add(header_of(row.header), [id], [row.arguments], now)
@@ -102,6 +107,12 @@ class Schedules:
 def listed(row: ScheduleRow) -> jobs_pb2.Schedule:
     fields = row._replace(header=b"", arguments=b"")._asdict()
     return jobs_pb2.Schedule(**fields, function=header_of(row.header).name)
+
+
+def _time_of(job_id: str) -> float:
+    """Return the time for which a schedule has made a job; 0 for another id."""
+    digits = job_id.rpartition("-")[2]
+    return float(digits) if digits.isdecimal() else 0.0
 
 
 def _digest(name: str) -> str:

@@ -83,6 +83,16 @@ def test_a_job_that_only_the_journal_has_is_not_made_again(head: Head) -> None:
     assert len(head.finish_all()) == 1 and not listed(head)[0].skipped
 
 
+def test_a_time_is_skipped_while_a_job_that_only_the_journal_had_is_open(head: Head) -> None:
+    schedule(head)
+    head.is_disk_full = True
+    head.later(HOUR)
+    head.is_disk_full = False
+    head.restart_ingress()
+    head.later(HOUR)
+    assert len(head.jobs()) == listed(head)[0].skipped == 1
+
+
 @pytest.mark.parametrize(("day", "runs_at"), [(72, 1.0), (289, 0.5)], ids=["28 March", "31 October"])
 def test_a_night_in_which_the_clocks_change_has_one_job(head: Head, day: int, runs_at: float) -> None:
     midnight = START - 8 * HOUR + day * DAY  # in UTC
