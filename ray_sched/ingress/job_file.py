@@ -70,6 +70,8 @@ _UPDATES: Final = ", ".join(
     for name in Row._fields[Row._fields.index("key_scope") :]
     if name != "accepted_at"
 )
+_EARLIER: Final = "accepted_at = min(accepted_at, excluded.accepted_at)"
+"""A time from when the clock was ahead would keep a shelved job from being due."""
 MAX_PARAMETERS: Final = 999
 """Of one statement, before SQLite 3.32."""
 ROWS_AT_ONCE: Final = MAX_PARAMETERS // len(Row._fields)
@@ -260,7 +262,8 @@ class JobFile:
             if changes.starts:
                 writer.executemany("INSERT INTO limit_starts VALUES (?, ?, ?)", changes.starts)
                 latest = {start.limit: start.at for start in changes.starts}
-                writer.executemany(_OLD_STARTS, latest.items())
+                for sql in _OLD_STARTS, _MISDATED_STARTS:
+                    writer.executemany(sql, latest.items())
             if changes.uses:
                 uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
                 writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
@@ -297,6 +300,16 @@ class JobFile:
         sql = "SELECT DISTINCT program, function FROM jobs WHERE state IN ('waiting', 'running', 'failed')"
         with self._as_kvs_error():
             return {*self._lister.execute(sql)}
+
+    def ahead_of(self, unix_s: float) -> Iterator[Row]:
+        """Yield the rows that have ended after a time, or are shelved until after it. Of their bytes they
+        have only the header."""
+        sql = (
+            f"SELECT {', '.join(Row._fields[:-4])}, x'', x'', header, x'' FROM jobs "
+            "WHERE ended_at > ?1 OR (state = 'waiting' AND is_shelved AND due_at > ?1)"
+        )
+        with self._as_kvs_error(), contextlib.closing(self._lister.execute(sql, (unix_s,))) as found:
+            yield from map(Row._make, found)
 
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
         """Return rows without inputs, headers and arguments, and `JobPage.next_page`."""
@@ -337,9 +350,9 @@ class JobFile:
         return numbers
 
 
-_OLD_STARTS: Final = (
-    "DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - (SELECT window_s FROM limits WHERE name = ?1)"
-)
+_WINDOW_S: Final = "(SELECT window_s FROM limits WHERE name = ?1)"
+_OLD_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - {_WINDOW_S}"
+_MISDATED_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s > ?2 + {_WINDOW_S}"
 _EXPIRED: Final = (
     "SELECT number FROM jobs WHERE expires_at > 0 AND expires_at <= ?1 "
     f"AND (key_scope = '' OR ended_at + {REMEMBERED_S} <= ?1)"
@@ -357,4 +370,5 @@ def _marks(count: int) -> str:
 @lru_cache(maxsize=ROWS_AT_ONCE)
 def _upsert(count: int) -> str:
     values = ",".join([_marks(len(Row._fields))] * count)
-    return f"INSERT INTO jobs ({_COLUMNS}) VALUES {values} ON CONFLICT (id) DO UPDATE SET {_UPDATES}"
+    updates = f"{_EARLIER}, {_UPDATES}"
+    return f"INSERT INTO jobs ({_COLUMNS}) VALUES {values} ON CONFLICT (id) DO UPDATE SET {updates}"

@@ -235,7 +235,8 @@ class Rules:
             self._deepen_holders(limit.unstarted, header.depth, now)
 
     def _deepen_holders(self, holders: Iterable[Call], depth: int, now: float) -> None:
-        for call in [each for each in holders if each.state == QUEUED and each.header.depth < depth]:
+        shallow = [each for each in holders if each.state == QUEUED and each.header.depth < depth]
+        for call in sorted(shallow, key=lambda call: (call.came_at, call.id)):
             self._deepen(call, depth, now)
 
     def grant(self, now: float) -> Iterator[Call]:
@@ -358,10 +359,8 @@ class Rules:
         calls = [call for call in self._table.calls.values() if call.header.is_ruled]
         known = {start.attempt: start for start in starts}
         for call in calls:
-            has_ended = call.state == DONE or (call.events and call.events[2] == RETRY)
-            if call.header.limit and has_ended and call.state != QUEUED:
-                attempt = f"{call.id}/{call.failures - (call.state != DONE)}"
-                known.setdefault(attempt, Start(call.header.limit, attempt, call.events[1]))
+            for start in _ended_attempts(call) if call.header.limit else ():
+                known.setdefault(start.attempt, start)
         for start in sorted(known.values(), key=lambda start: start.at):
             if (limit := self.limits.get(start.limit)) is not None and limit.settings.rate:
                 limit.starts.append(min(start.at, now))
@@ -406,6 +405,15 @@ def describe(limit: NamedLimit, now: float) -> str:
     parts = [f"{len(limit.holders)} of {concurrency} at once"] * bool(concurrency)
     parts += [f"{len(limit.starts) + len(limit.unstarted)} of {rate} in {window_s:g} s"] * bool(rate)
     return ", ".join(parts)
+
+
+def _ended_attempts(call: Call) -> Iterator[Start]:
+    """Yield the attempts that a call's history has, each with the time of its end."""
+    if call.state == DONE:
+        yield Start(call.header.limit, f"{call.id}/{call.failures}", call.events[1])
+    failed_at = [at for at, event, _ in call.history() if event in (RETRY, REMAKE)]
+    for later, at in enumerate(failed_at, 1):
+        yield Start(call.header.limit, f"{call.id}/{call.failures - later}", at)
 
 
 def _is_paused(call: Call) -> bool:
