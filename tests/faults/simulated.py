@@ -2,7 +2,8 @@
 
 A seed chooses a small group, calls with any options, and faults. When the faults are over, all calls have to
 end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
-have calls with inputs, and large results; three in eight have limits and locks.
+have calls with inputs, and large results; three in eight have limits and locks. Half have some of the
+`Features`: `kvs.path`, delays, steps of the clock, nested calls, batches, and many streams.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -15,58 +16,80 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Final
 from unittest import mock
 
+from ray_sched.client import streams
 from ray_sched.client.calls import answer_stream, in_flight, stored_results
 from ray_sched.client.options import Options
 from ray_sched.config import Config
+from ray_sched.core import clock
+from ray_sched.core.calls import attempts
 from ray_sched.core.calls import call as call_module
-from ray_sched.core.calls.call import ARGUMENTS, DONE, HELD, SENT, STEPS
 from ray_sched.core.calls.callers import KEPT_S
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
+from ray_sched.core.jobs import ledger
 from ray_sched.core.policies import load_policy
-from ray_sched.ingress import earlier_files, handler
+from ray_sched.ingress import earlier_files, handler, job_handler
 from ray_sched.wire import calls_pb2 as pb
+from tests.faults import simulated_clocks
+from tests.faults import simulated_table as table
+from tests.faults.simulated_clocks import Clocks
 from tests.faults.simulated_executors import Executor, OriginalExecutor
 from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
 from tests.faults.simulated_pipelines import LATE_CALL_S, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
-from tests.faults.simulated_world import DAGS, Work, World, require
+from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
 
 CALLS: Final = 8
 FAULTY_S: Final = 2.0
 """Calls and faults begin within this time."""
 SETTLE_S: Final = 150.0
 """Longer than the time-outs of all faults together."""
-_SETTINGS: Final = {"scheduler.executor_timeout_s": 3.0, "scheduler.silent_call_timeout_s": 15.0}
+_SETTINGS: Final = {
+    "scheduler.executor_timeout_s": 3.0,
+    "scheduler.silent_call_timeout_s": 15.0,
+    "scheduler.failed_job_ttl_s": KEPT_S,
+}
 CONFIG: Final = Config().replace(**_SETTINGS)
 SMALL_QUEUE: Final = CONFIG.replace(**{"scheduler.max_waiting_calls": 2})
 PATIENT: Final = CONFIG.replace(**{"scheduler.executor_timeout_s": 12.0})
 """Here Ray's verdict comes long before the time-out."""
+DURABLE: Final = {"kvs.path": "simulated.db"}
 MACHINES: Final = (0, 1), (0, 1, 1), (0, 1, 2), (0, 1, 1, 2)
 """The machine of each executor, for pipelines. The first one stays."""
 ERRORS: Final = ["KeyError", "ValueError"] * 3 + ["crash"]
 POLICY: Final = load_policy(CONFIG.policy)
 """Loading it takes as long as a seed. It has no state."""
+SHORTER: Final = (
+    (clock, "SETTLE_S", simulated_clocks.SETTLE_S),
+    (ledger, "SHELVED_S", 2.5),
+    (ledger, "NEARLY_DUE_S", 1.0),
+    (streams, "MAX_UNREAD_ITEMS", 4),
+)
+"""With `Features`, so that a short run reaches them."""
 
 
 class Simulation:
     """`kill_at` is a record of the journal at which the Ingress is killed, and whether it is written."""
 
-    def __init__(self, seed: int, kill_at: tuple[int, bool] | None = None) -> None:
-        self.world = world = World(seed)
+    def __init__(self, seed: int, kill_at: tuple[int, bool] | None, features: Features) -> None:
+        self.world = world = World(seed, features)
         self.rng = rng = world.rng
-        self.ingress = Ingress(world, rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE]))
+        self.features = features
+        world.clocks = Clocks(world)
+        world.jobs = Jobs(world) if features.is_durable else None
+        config = rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE])
+        self.ingress = Ingress(world, config.replace(**DURABLE) if features.is_durable else config)
         has_pipelines = seed % 4 < 2
         machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))
         self.executors = [Executor(world, number, rng.random() < 0.5) for number in machines]
-        self.originals = (
-            [OriginalExecutor(world, 9)] if rng.random() < (0.1 if has_pipelines else 0.25) else []
-        )
+        world.has_original = rng.random() < (0.1 if has_pipelines else 0.25) and not any(features)
+        self.originals = [OriginalExecutor(world, 9)] if world.has_original else []
         self.programs = [Program(world, number) for number in (1, 2)]
         self.original_program = OriginalProgram(world)
         self.pipelines = Pipelines(world, self.executors, self.programs) if has_pipelines else None
@@ -76,26 +99,17 @@ class Simulation:
 
     def run(self) -> None:
         """Raises ViolationError."""
-        world, rng = self.world, self.rng
+        world = self.world
         with self._simulated_modules():
             for process in (self.ingress, *self.executors, *self.originals):
                 process.start()
-            while len(world.works) < CALLS:
-                self._plan_calls()
-            if self.pipelines is not None:
-                self._last_planned = max(self._last_planned, world.now + self.pipelines.plan_futures())
-                for _ in range(rng.randint(1, 2)):
-                    world.after(rng.uniform(0.5, 2.0) * FAULTY_S, self.pipelines.strike)
-                if rng.random() < 0.2:
-                    world.after(rng.uniform(FAULTY_S, LATE_CALL_S), self.ingress.die)
-                self._last_planned = max(self._last_planned, world.now + LATE_CALL_S)
-            for _ in range(rng.randint(0, 3) if self.pipelines else rng.randint(1, 5)):
-                self._plan_fault(world.now + rng.random() * FAULTY_S)
-            self.ingress.journal.kills.update([self._kill_at] if self._kill_at else [])
-            world.fault_rate = rng.choice([0.0, 0.02, 0.08])
+            self._plan()
+            world.fault_rate = self.rng.choice([0.0, 0.02, 0.08])
             world.run(world.now + 2 * FAULTY_S)
             world.fault_rate = 0.0
             world.run(self._last_planned)
+            if world.jobs:
+                world.jobs.end_schedule()
             self._settle()
             if self.pipelines is not None:
                 self.pipelines.read_all()
@@ -104,7 +118,35 @@ class Simulation:
             if world.limits:
                 world.limits.check_free()
             self._check_store()
+            if world.jobs:
+                world.jobs.find_all()
+                self._settle()
             self._check_leaks()
+
+    def _plan(self) -> None:
+        world, rng = self.world, self.rng
+        if self.features.has_clock_steps:
+            self._last_planned = max(self._last_planned, world.clocks.plan_steps(FAULTY_S))
+        while len(world.works) < CALLS:
+            self._plan_calls()
+        if self.pipelines is not None:
+            self._last_planned = max(self._last_planned, world.now + self.pipelines.plan_futures())
+            for _ in range(rng.randint(1, 2)):
+                world.after(rng.uniform(0.5, 2.0) * FAULTY_S, self.pipelines.strike)
+            if rng.random() < 0.2:
+                world.after(rng.uniform(FAULTY_S, LATE_CALL_S), self.ingress.die)
+            self._last_planned = max(self._last_planned, world.now + LATE_CALL_S)
+        for _ in range(rng.randint(0, 3) if self.pipelines or world.jobs else rng.randint(1, 5)):
+            self._plan_fault(world.now + rng.random() * FAULTY_S)
+        if self.features.has_many_streams:
+            world.after(rng.uniform(0.5, 1.0) * FAULTY_S, self._kill_behind_answers)
+        if world.jobs:
+            for _ in range(rng.randint(1, 3)):
+                world.after(rng.random() * rng.choice([1, 1, 2]) * FAULTY_S, world.jobs.strike)
+            if rng.random() < 0.4:
+                world.jobs.operator.after(rng.random(), world.jobs.schedule)
+            self._last_planned = max(self._last_planned, world.now + 2 * FAULTY_S + 1)
+        self.ingress.journal.kills.update([self._kill_at] if self._kill_at else [])
 
     @contextlib.contextmanager
     def _simulated_modules(self) -> Iterator[None]:
@@ -117,6 +159,9 @@ class Simulation:
                 (handler, "load_policy", lambda settings: POLICY),
                 (earlier_files, "take_over", lambda files, owner, now: None),
                 *(STAND_INS if self.pipelines else ()),
+                *(SHORTER if any(self.features) else ()),
+                *([(attempts, "FIRST_PAUSE_S", 2.0)] if self.features.has_delays else ()),
+                *([(job_handler, "DiskThread", self.world.jobs.disk.new_thread)] if self.world.jobs else ()),
             ):
                 patches.enter_context(mock.patch.object(module, name, stand_in))
             logging.disable(logging.WARNING)
@@ -133,7 +178,8 @@ class Simulation:
         )
         at_s, first = rng.random() * FAULTY_S, self._new_work(is_original)
         works = [first]
-        while not (first.options.key or first.result_key) and rng.random() < 0.3:
+        share = 0.6 if first.name == BATCHED else 0.3
+        while not (first.options.key or first.result_key) and rng.random() < share:
             works.append(self._new_work(is_original, like=first))
         for work in works:
             if is_original:
@@ -148,21 +194,35 @@ class Simulation:
                     each.after(self._later(at_s), each.call, work)
             if (work.options.key or work.options.detached) and not work.result_key and rng.random() < 0.5:
                 other.after(self._later(at_s), other.find, work)
+            if self.world.jobs and work.options.detached:
+                self._plan_operator(work, at_s)
             if rng.random() < 0.15:
                 scopes = [pb.Cancellation.WAITING, pb.Cancellation.RUNNING]
                 scope = pb.Cancellation.STREAM if work.is_stream else rng.choice(scopes)
                 program.after(at_s + rng.choice([0.0, 0.01, 0.3]), program.cancel, work, scope)
 
+    def _plan_operator(self, work: Work, at_s: float) -> None:
+        jobs = self.world.jobs
+        if self.rng.random() < 0.25:
+            jobs.operator.after(self._later(at_s), jobs.cancel, work)
+        elif work.failures and not self.pipelines:
+            jobs.operator.after(self.rng.uniform(at_s, 2 * FAULTY_S), jobs.retry, work)
+
     def _later(self, at_s: float) -> float:
         return at_s + self.rng.choice([0.001, 0.3, FAULTY_S]) * self.rng.random()
 
     def _new_work(self, is_original: bool, like: Work | None = None) -> Work:
-        rng, token = self.rng, f"<work {len(self.world.works)}>"
+        rng, token = self.rng, self.world.next_token
+        features = self.features
 
         def sometimes(share: float) -> bool:
             return rng.random() < share and not is_original
 
         name = rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
+        if features.has_batches and sometimes(0.5):
+            name = BATCHED
+        elif (features.has_many_streams or features.has_nested_calls) and sometimes(0.5):
+            name = "f"
         continuation = rng.choice(["", "", "next chain", "next diamond"]) if name in DAGS else ""
         options = Options(
             retries=rng.randint(1, 2) if sometimes(0.6) else 0,
@@ -170,28 +230,46 @@ class Simulation:
             time_limit_s=5.0 if sometimes(0.1) else None,
             priority=rng.randint(-1, 1) if sometimes(0.3) else 0,
             key=token if sometimes(0.2) else None,
-            detached=sometimes(0.2),
+            detached=sometimes(0.5 if features.is_durable else 0.2),
         )
         if self.world.limits and not (is_original or continuation):
             delay_s = 0.5 if not self.pipelines and sometimes(0.2) else None
             options = dataclasses.replace(options, delay_s=delay_s, **self.world.limits.options())
+        if features.has_delays and not options.lock and sometimes(0.4):
+            options = dataclasses.replace(
+                options, **{"delay_s": None, **self.world.clocks.options()}, detached=True
+            )
+        if options.delay_s:
+            options = dataclasses.replace(options, detached=True)
         is_plain = not (options.key or options.detached)
         result_key = f"result of {token}" if not options.key and rng.random() < 0.2 else ""
-        is_stream = name == "f" and is_plain and not result_key and sometimes(0.3)
+        is_stream = (
+            name == "f"
+            and is_plain
+            and not result_key
+            and sometimes(0.9 if features.has_many_streams else 0.3)
+        )
         has_files = is_plain and not (result_key or continuation) and sometimes(0.3)
         if like is not None:
             name, continuation, options, result_key = like.name, like.continuation, like.options, ""
             is_stream, has_files = like.is_stream, like.has_files
         functions = [f.name for each in (name, continuation) if each in DAGS for f in DAGS[each].functions]
-        work = self.world.works[token.encode()] = Work(
-            token, name, continuation, options,
+        work = self.world.new_work(
+            name, options, continuation=continuation,
             run_s=rng.choice([0.0001, 0.0001, 0.02, 0.2, 0.2, 1.0 if name == "f" else 0.02]),
-            bad_function=rng.choice(functions or ["f"]),
+            bad_function=rng.choice(functions or [name]),
             failures=rng.choice([0] * (12 if self.pipelines else 3) + [1, 1, 3]),
             failure="hang" if options.time_limit_s else rng.choice(ERRORS),
             invalid=rng.choice(["", "g", "h", "gh"]) if name == "race" else "",
             is_stream=is_stream, has_files=has_files, result_key=result_key,
         )  # fmt: skip
+        if name == BATCHED and options.time_limit_s:  # the whole batch would fail
+            work.failures = 0
+        if features.has_many_streams and is_stream:
+            work.run_s = 1.0
+        if features.has_nested_calls and name == "f" and not is_stream and sometimes(0.6):
+            work.levels = rng.randint(1, 2)
+        work.is_enqueued = features.is_durable and options.detached and not self.pipelines and sometimes(0.6)
         return work
 
     # --- faults ---
@@ -240,6 +318,11 @@ class Simulation:
         if self.rng.random() < 0.5:
             self.world.at(executor.cut_until - 0.01, executor.break_connections)
 
+    def _kill_behind_answers(self) -> None:
+        """Kill the Ingress while its messages to a program wait."""
+        self.rng.choice(self.programs).cut_until = self.world.now + 1.0
+        self.world.after(self.rng.random(), self.ingress.die)
+
     def _freeze(self, executor: Executor, lasts_s: float) -> None:
         if executor.cut_until <= self.world.now:
             executor.cut_until = executor.frozen_until = self.world.now + lasts_s
@@ -249,7 +332,7 @@ class Simulation:
         program.cut_until = self.world.now + GONE_S + 2
         program.close_connection()
         for work in self.world.works.values():
-            work.may_be_cancelled |= not (work.options.key or work.options.detached)
+            work.may_be_cancelled |= not work.is_kept
 
     # --- the end ---
 
@@ -257,35 +340,26 @@ class Simulation:
         ingress = self.ingress
         processes = *self.programs, self.original_program, *self.executors, *self.originals
         yield from (each for each in processes if not each.is_settled)
+        if self.world.jobs and not self.world.jobs.is_settled:
+            yield self.world.jobs
         if not ingress.is_up or not ingress.handler.synced.is_set() or ingress.unwritten:
             yield ingress
         yield from (link for link in self.world.links.values() if link.messages)
-        calls = ingress.handler.owner.table.calls.values()
-        for call in calls:
-            work = ingress.rules.works.get(call.id.partition("/")[0])
+        for id, may_lack_arguments, state in table.open_calls(ingress.handler.owner):
+            work = ingress.rules.works.get(id.partition("/")[0])
             # It may wait for the arguments of a program that has ended, which takes ten minutes.
-            is_held = call.state == HELD and call.detail[0] in (ARGUMENTS, STEPS)
-            if is_held and work is not None and work.has_files and work.are_files_gone:
-                continue
-            if call.state != DONE and not (call.state == SENT and not call.detail[1]):
-                yield call.id, call.state, call.detail, work
-
-    def _waits_behind_arguments(self) -> bool:
-        """Return whether a call needs the result of one that still has time to get its arguments."""
-        calls = self.ingress.handler.owner.table.calls if self.ingress.is_up else {}
-        inputs = (
-            calls[id] for call in calls.values() if call.state == HELD for id in call.inputs if id in calls
-        )
-        return any(
-            each.state == HELD and each.detail[0] == ARGUMENTS and self.world.now < each.detail[1]
-            for each in inputs
-        )
+            if not (may_lack_arguments and work is not None and work.has_files and work.are_files_gone):
+                yield id, state, work
+        in_table = {id for id, _, _ in table.open_calls(ingress.handler.owner)}
+        for id, work in ingress.rules.works.items():
+            if not (id in ingress.rules.ended or id in in_table or work.was_handed_over):
+                yield id, "it is shelved, or lost", work
 
     def _settle(self) -> None:
         world, until = self.world, self.world.now + SETTLE_S
         while (unsettled := next(self._unsettled(), None)) is not None:
             open_calls = [f.work for each in self.programs for f in each.futures if not f.is_done]
-            if self._waits_behind_arguments():
+            if self.ingress.is_up and table.waits_behind_arguments(self.ingress.handler.owner, world.now):
                 until = world.now + SETTLE_S
             require(world.now < until, "every accepted call ends", unsettled, open_calls)
             world.run(world.now + 0.5 + self.rng.random())
@@ -294,61 +368,49 @@ class Simulation:
     def _check_store(self) -> None:
         values, rules = self.world.store.values, self.ingress.rules
         for key, work in self.original_program.accepted.items():
-            check_answer(work, values[key])
+            if not work.is_lost:
+                check_answer(work, values[key])
         for id, work in rules.works.items():
             if work.is_overwritten:
                 require(values[work.result_key] == OVERWRITTEN, "a result is not stored again later", work)
             elif id in rules.ended and not work.was_handed_over:
-                key = work.result_key or (ONCE + id if work.options.key or work.options.detached else "")
-                if key:
+                key = work.result_key or (ONCE + id if work.is_kept else "")
+                row = self.world.jobs and self.world.jobs.disk.synced.get(id)
+                if key and not (row and row.answer):
                     require(key in values, "a kept result is in the store", work)
                     check_answer(work, values[key])
 
     def _check_leaks(self) -> None:
         """End all other processes, and let the longest times for which anything is kept go by."""
         world, ingress = self.world, self.ingress
-        for program in [each for each in self.programs if each.is_up]:
+        for program in [each for each in world.callers.values() if each.is_up]:
             program.die(says_goodbye=True)
         for executor in (*self.executors, *self.originals):
             executor.vanish()
-        calls = ingress.handler
-        ingress.life += 1  # no further heartbeats
+        ingress.stop_heartbeats()
         for _ in range(3):
             world.run(world.now + KEPT_S + 1)
-            ingress.turn(calls.tick, world.now)
-        owner, waiting = calls.owner, calls.owner.dispatcher.waiting
-        results = owner.results
-        left = {
-            "calls": [(call.id, call.state, call.holds) for call in owner.table.calls.values()],
-            "holds": [
-                call.id for call in owner.table.forgotten if call.holds and call.id in ingress.rules.works
-            ],
-            "sessions": owner.sessions.by_address,
-            "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
-            "timers": owner.timers,
-            "DAGs": owner._dag_runs,
-            "keys": results.keys._calls or results.keys.latest or results.keys._ended,
-            "waiting callers": results._watchers or results._unwritten,
-            "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
-            "large results": _filled(owner.blobs) + _filled(results.futures),
-            "streams": results.callers._streams or results.callers._bytes,
-        }
-        require(not any(left.values()), "nothing leaks", {name: what for name, what in left.items() if what})
+            ingress.turn(ingress.handler.tick, world.now)
+        world.run(world.now + 1)
+        may_be_refused = world.jobs and world.jobs.disk.has_failed
+        accepted = [id for id, work in ingress.rules.works.items() if not (work.is_kept and may_be_refused)]
+        left = table.leaks(ingress.handler, accepted)
+        require(not left, "nothing leaks", left)
+        rows = [id for id in ingress.job_file.ids() if id in ingress.rules.ended]
+        require(not rows, "the rows of jobs expire", rows)
 
 
-def _filled(part: object) -> list[str]:
-    """Return the names of an object's collections that are not empty."""
-    return [name for name, value in vars(part).items() if isinstance(value, Collection) and value]
-
-
-def simulate(seed: int, kill_at: tuple[int, bool] | None = None) -> Simulation:
-    """Run a seed. Raises AssertionError, which says how to repeat it."""
-    simulation = Simulation(seed, kill_at)
+def simulate(
+    seed: int, kill_at: tuple[int, bool] | None = None, features: Features | None = None
+) -> Simulation:
+    """Run a seed, usually with its own features. Raises AssertionError, which says how to repeat it."""
+    simulation = Simulation(seed, kill_at, Features.of(seed) if features is None else features)
     try:
         simulation.run()
     except Exception as error:
+        is_usual = kill_at is None and features is None
         again = (
-            f"python -m tests.faults.simulated {seed} 1" if kill_at is None else f"simulate{seed, kill_at}"
+            f"python -m tests.faults.simulated {seed} 1" if is_usual else f"simulate{seed, kill_at, features}"
         )
         raise AssertionError(f"at {simulation.world.now:.3f} s: {error!r}; again with: {again}") from error
     return simulation

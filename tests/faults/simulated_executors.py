@@ -22,13 +22,14 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RUN
 from tests.faults.simulated_machines import Machine
-from tests.faults.simulated_world import PINNED, Process, Work, World, require, result_of
+from tests.faults.simulated_nested import NestedCalls
+from tests.faults.simulated_programs import ITEMS
+from tests.faults.simulated_world import BATCH_SIZE, BATCHED, PINNED, Process, Work, World, require, result_of
 
 PERIOD_S: Final = 1.0
 """Of statuses, and of the checks for cancelled and late runs."""
 ENDING_S: Final = 0.05
 """A function that is stopped runs on for this time."""
-ITEMS: Final = 3
 CRASHED: Final = "crash"
 DIED: Final = pb.Outcome(
     kind=pb.Outcome.MAY_RETRY, error=CRASHED, value=failure(ENDED, cause=cb.RemoteError.EXECUTOR_DIED)
@@ -45,20 +46,21 @@ ERRORS: Final = {
 
 class _AnyExecutor(Process):
     origin = ""
-    begun: RunRequest | None = None
-    """The run whose function is running."""
 
     def __init__(self, world: World, number: int) -> None:
         """Executors with the same `number` share a machine."""
         super().__init__(world)
         ip = f"10.0.0.{number + 2}"
         self.address = ip, sum(each[0] == ip for each in world.executors)
-        self.running: RunRequest | None = None
+        self.running: list[RunRequest] = []
+        """The runs that have left the queue: a batch, and those whose functions wait for other calls."""
+        self.begun: list[RunRequest] = []
+        """Those among them whose functions have begun."""
         world.executors[self.address] = self
 
     def start(self) -> None:
         super().start()
-        self.running = self.begun = None
+        self.running, self.begun = [], []
         self.queue = ExecutorQueue(
             max_functions=0, batch_size=1, schedule_timeout_s=60, trigger_timeout_s=60, depart_timeout_s=1,
             limit=1000,
@@ -87,6 +89,7 @@ class Executor(_AnyExecutor):
         """Until then a function keeps Python from running, but ZeroMQ greets new connections."""
         self._is_near = is_near
         self._file: list[bytes] = []
+        self._nested = NestedCalls(world)
 
     @property
     def is_settled(self) -> bool:
@@ -98,6 +101,10 @@ class Executor(_AnyExecutor):
     def _is_idle(self) -> bool:
         return not (self.running or self.outcomes.schedulers[0].open or self.outcomes.has_unconfirmed)
 
+    @property
+    def _busy(self) -> list[RunRequest]:
+        return [each for each in self.running if each not in self._waiting]
+
     def start(self) -> None:
         if self.has_vanished:
             return
@@ -108,6 +115,8 @@ class Executor(_AnyExecutor):
         self.origin, self.is_departing, self._keeping = f"{self.address}/{self.pid}", False, 0
         self._process = world.rng.getrandbits(64) if has_file else 0
         self._load = ExecutorLoad()
+        self._waiting: list[RunRequest] = []
+        """The runs whose functions wait for other calls."""
         self.outcomes = Outcomes(
             ["ingress"], self._save, lambda: world.rng.getrandbits(63) + 1, int(world.time() * NUMBERS_PER_S),
             world.now,
@@ -132,6 +141,10 @@ class Executor(_AnyExecutor):
                 world.seen["an executor dies without its file"] += 1
             world.after(world.rng.random(), world.ingress.on_verdict, self, self.pid)
             world.after(world.rng.choice([0.3, 0.3, 1.0, 6.0]), self.start)
+
+    def kill(self) -> None:
+        super().kill()
+        self._nested.end_client()
 
     def cut_off(self, lasts_s: float) -> None:
         """A partition that heals."""
@@ -168,7 +181,9 @@ class Executor(_AnyExecutor):
             ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
             origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending, **of_blobs,
         )  # fmt: skip
-        self._load.fill(status, lambda: self.queue.queued + bool(self.running), world.now)
+        self._load.fill(
+            status, lambda: self.queue.queued_from(self._load.least_depth) + len(self._busy), world.now
+        )
         for _, of_session in self.outcomes.take(world.now):
             self.send(world.ingress, world.ingress.on_status, self, status.SerializeToString() + of_session)
 
@@ -198,9 +213,15 @@ class Executor(_AnyExecutor):
     def _tick(self) -> None:
         if self.world.now < self.frozen_until or self._is_ending:
             return
-        if self.running is not None and self.running.is_cancelled:
-            self._stop(self.running, CANCELLED)
-            return
+        for request in self.running:
+            batch = [
+                each
+                for each in self.running
+                if each is request or (each.batch and each.batch is request.batch)
+            ]
+            if all(each.is_cancelled for each in batch):
+                self._stop(batch, CANCELLED)
+                return
         self._return_calls()
         self.outcomes.tick(self.world.now)
         self._status(blobs=self.machine.folder)
@@ -210,28 +231,50 @@ class Executor(_AnyExecutor):
             self.world.seen["an executor returns a call"] += 1
             self.outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
 
-    def _stop(self, request: RunRequest, outcome: pb.Outcome) -> None:
+    def _stop(self, requests: list[RunRequest], outcome: pb.Outcome) -> None:
         """End the process to stop a function."""
-        self.outcomes.end(request, outcome)
+        for request in requests:
+            self.outcomes.end(request, outcome)
         self._return_calls()
         self._load.is_late = self._is_ending = True
         self._status()
         self.after(ENDING_S, self.die) if self.world.limits else self.die()
 
     def _work(self) -> None:
-        while self.running is None and isinstance(run := self.queue.next_work(), Run):
-            self.running = request = run.requests[0]
-            values = [value for each in request.all_arguments() for value in each.values]
-            work = self.world.work_in(b"".join([value.SerializeToString() for value in values]))
-            if not self.outcomes.start(request) or request.is_cancelled:
-                self._end(request, CANCELLED)
-            elif any(value.shared for value in values) and (work.are_files_gone or not self._is_near):
-                self._end(request, pb.Outcome(kind=pb.Outcome.NOT_SHARED))
-            elif (missed := self._read_inputs(request, work)) is not None:
-                self.world.seen["an input cannot be fetched"] += 1
-                self.after(0.2, self._end_and_work, request, missed)
-            else:
-                self._begin(request, work)
+        while not (self._busy or self._is_ending):
+            if not isinstance(run := self.queue.next_work(self._load.least_depth), Run):
+                return
+            self.world.seen["a call runs while a function waits"] += bool(self._waiting)
+            self.running += run.requests
+            works = [*map(self._work_of, run.requests)]
+            self._check_batch(run, works)
+            for request, work in zip(run.requests, works, strict=True):
+                self._prepare(request, work)
+
+    def _work_of(self, request: RunRequest) -> Work:
+        return self.world.work_in(b"".join([each.SerializeToString() for each in request.all_arguments()]))
+
+    def _check_batch(self, run: Run, works: list[Work]) -> None:
+        require(run.batched == (works[0].name == BATCHED), "only a function with batches gets them", works)
+        if len(works) > 1:
+            self.world.seen["a batch has several calls"] += 1
+            require(len(works) <= BATCH_SIZE, "a batch is not larger than its size", works)
+            kinds = {(each.header.depth, each.header.time_limit_s) for each in run.requests}
+            require(len(kinds) == 1, "a batch has one depth and one time limit", works)
+            repeated = [each for each in works if each.starts and not each.renewals]
+            require(not repeated, "a repeated call runs in a batch of its own", repeated)
+
+    def _prepare(self, request: RunRequest, work: Work) -> None:
+        has_files = any(value.shared for each in request.all_arguments() for value in each.values)
+        if not self.outcomes.start(request) or request.is_cancelled:
+            self._end(request, CANCELLED)
+        elif has_files and (work.are_files_gone or not self._is_near):
+            self._end(request, pb.Outcome(kind=pb.Outcome.NOT_SHARED))
+        elif (missed := self._read_inputs(request, work)) is not None:
+            self.world.seen["an input cannot be fetched"] += 1
+            self.after(0.2, self._end_and_work, request, missed)
+        else:
+            self._begin(request, work)
 
     def _read_inputs(self, request: RunRequest, work: Work) -> pb.Outcome | None:
         """Check the results of other calls that a run has got. Return its outcome if one is not there."""
@@ -261,17 +304,36 @@ class Executor(_AnyExecutor):
 
     def _begin(self, request: RunRequest, work: Work) -> None:
         fails, run_s = work.start(request.function), work.run_s * (0.5 + self.world.rng.random())
-        self.begun = request
+        self.begun += [request] * (request not in self.begun)
+        if self.world.jobs:
+            self.world.jobs.on_begun(request, work)
         if self.world.limits:
             self.world.limits.on_begun(request)
         if request.header.has_limit and not request.position:
             self._yield(request, cb.Progress(is_start=True))
         for number in range(ITEMS if request.header.fields.stream else 0):
-            item = cb.Progress(number=number, item=b"%d" % work.starts[request.function])
+            item = cb.Progress(number=number, item=b"%d %d" % (work.starts[request.function], number))
             self.after(run_s * number / ITEMS, self._yield, request, item)
-        self.after(
-            request.header.time_limit_s if fails == "hang" else run_s, self._finish, request, work, fails
-        )
+        if fails == "hang":
+            self.after(request.header.time_limit_s, self._finish, request, work, fails)
+        else:
+            self.after(run_s, self._wait if work.levels else self._finish, request, work, fails)
+
+    def _wait(self, request: RunRequest, work: Work, fails: str) -> None:
+        """Make calls, and run deeper ones until they have ended."""
+
+        def go_on() -> None:
+            self._waiting.remove(request)
+            self._load.waits.remove(request.header.depth)
+            self._status()
+            self._finish(request, work, fails)
+
+        if not self._is_ending:
+            self._waiting.append(request)
+            self._load.waits.append(request.header.depth)
+            self._nested.call(request, work, go_on)
+            self._status()
+            self._work()
 
     def _yield(self, request: RunRequest, item: cb.Progress) -> None:
         self.outcomes.progress(request, item)
@@ -283,6 +345,7 @@ class Executor(_AnyExecutor):
         header = request.header
         arguments = [*request.arguments().values, *request.given]
         result = result_of(request.function, arguments)
+        result.items = ITEMS * header.fields.stream
         self._load.ran(request.function, work.run_s, self.world.now)
         if fails == CRASHED:
             self.die()
@@ -290,7 +353,7 @@ class Executor(_AnyExecutor):
             is_allowed = not {"builtins:Exception", f"builtins:{fails}"}.isdisjoint(header.options.retry_on)
             kind = pb.Outcome.MAY_RETRY if is_allowed else pb.Outcome.FAILED
             outcome = pb.Outcome(kind=kind, error=fails, value=ERRORS[fails])
-            (self._stop if fails == "hang" else self._end)(request, outcome)
+            self._stop([request], outcome) if fails == "hang" else self._end(request, outcome)
         elif request.is_unread and not request.is_cancelled:
             self._end(request, CANCELLED)
         elif request.position + 1 < len(header.functions):
@@ -316,8 +379,9 @@ class Executor(_AnyExecutor):
             self.outcomes.succeed(request, outcome)
         else:
             self.outcomes.end(request, outcome)
-        self.running = self.begun = None
-        if not self.queue.queued or self._load.due_at is not None:
+        self.running.remove(request)
+        self.begun = [each for each in self.begun if each is not request]
+        if not self.queue.queued_from(self._load.least_depth) or self._load.due_at is not None:
             self._status()
 
 
@@ -350,13 +414,13 @@ class OriginalExecutor(_AnyExecutor):
         self._work()
 
     def _work(self) -> None:
-        if self.running is None and isinstance(run := self.queue.next_work(), Run):
-            self.running = request = run.requests[0]
+        if not self.running and isinstance(run := self.queue.next_work(), Run):
+            self.running = [request := run.requests[0]]
             work = self.world.work_in(request.arguments().SerializeToString())
             self.after(min(work.run_s, 0.2), self._finish, request, work.start(request.function))
 
     def _finish(self, request: OriginalRequest, fails: str) -> None:
-        world, self.running = self.world, None
+        world, self.running = self.world, []
         result = result_of(request.function, request.arguments().values)
         if fails:
             self._answer(request.answer_to, ERRORS.get(fails, ERRORS["ValueError"]))

@@ -1,194 +1,48 @@
-"""The Ingress for the simulation of faults: the real `CallHandler`, with this file in the place of its loop.
-
-Its journal is in memory. Each record is checked here, since it shows all that has happened to the calls.
-"""
+"""The Ingress for the simulation of faults: the real `CallHandler`. This file takes the place of its loop."""
 
 from __future__ import annotations
 
-import marshal
 import math
-import sqlite3
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls import table as events
 from ray_sched.core.calls.blobs import AWAY_S
-from ray_sched.core.calls.call import SENT, Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
-from ray_sched.core.calls.inputs import BLOCKED, NOT_STORED
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
-from ray_sched.core.calls.table import CallTable, Record
+from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.handler import CallHandler, Files
-from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import Counts, Peer
-from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
-from tests.faults.simulated_executors import CRASHED, Executor
+from tests.faults import simulated_table as table
+from tests.faults.simulated_disk import JobsInMemory
+from tests.faults.simulated_executors import Executor
+from tests.faults.simulated_journal import Journal, Killed, Rules
 from tests.faults.simulated_limits import LIMITS
-from tests.faults.simulated_machines import check_loss
-from tests.faults.simulated_world import DAGS, DELAY_S, LATE_S, Act, Process, Work, World, require
+from tests.faults.simulated_world import (
+    BATCH_SIZE,
+    BATCHED,
+    DAGS,
+    DELAY_S,
+    Act,
+    Process,
+    World,
+    require,
+)
 
 PROMISED_S: Final = 5.0
 """From Ray's verdict or the time-out until the calls of an executor have an error or another attempt."""
 SWEEP_S: Final = 0.05
-_DAGS: Final = Update(1, 0, True, {name: dag.SerializeToString() for name, dag in DAGS.items()})
-
-
-class _Killed(BaseException):
-    """Ends the Ingress in the middle of a turn."""
-
-
-class Journal:
-    """As the real one. `table` is what a new process would restore from it."""
-
-    is_complete, is_behind, size = True, False, 0
-
-    def __init__(self, ingress: Ingress) -> None:
-        self.snapshot: Callable[[], Iterable[Any]] = tuple
-        self.table = CallTable(0)
-        self.appended = 0
-        self.kills: dict[int, bool] = {}
-        """The records at which the Ingress is killed, and whether each is written before."""
-        self._ingress = ingress
-        self._records: list[bytes] = []
-
-    def records(self) -> Iterable[Any]:
-        return map(marshal.loads, self._records)
-
-    def append(self, records: list[Record]) -> None:
-        world = self._ingress.world
-        self.appended += 1
-        is_written = self.kills.get(self.appended)
-        if is_written is False:
-            raise _Killed
-        self._records.append(marshal.dumps(records))
-        self._replay(marshal.loads(self._records[-1]))
-        self._compare()
-        if world.rng.random() < 0.03:
-            world.seen["the journal is replaced by a snapshot"] += 1
-            self._take_snapshot()
-        if is_written:
-            raise _Killed
-
-    def rewrite(self) -> None:
-        self._take_snapshot()
-
-    def _replay(self, records: list[Record]) -> None:
-        for record in records:
-            self._ingress.rules.check(record, self.table)
-            self.table.restore([record])
-
-    def _take_snapshot(self) -> None:
-        self._records = [*map(marshal.dumps, self.snapshot())]
-        self.table = CallTable(0)
-        self.table.restore(record for records in self.records() for record in records)
-        self._compare()
-
-    def _compare(self) -> None:
-        restored, before = _rows(self.table), _rows(self._ingress.handler.owner.table)
-        require(restored == before, "a restored table equals the one before", restored, before)
-
-
-def _rows(table: CallTable) -> list[tuple[Any, ...]]:
-    return [
-        (id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.inputs)
-        for id, c in table.calls.items()
-    ]
-
-
-class Rules:
-    """Checks each transition in the journal against what has really happened in the world."""
-
-    def __init__(self, world: World) -> None:
-        self.works: dict[str, Work] = {}
-        """By the ids of the accepted calls."""
-        self.ended: set[str] = set()
-        self.sent_at: dict[str, float] = {}
-        self.given_up: set[tuple[int, int]] = set()
-        """The sessions and numbers of the runs whose executors have counted as gone."""
-        self._world = world
-
-    def check(self, record: Record, table: CallTable) -> None:
-        """`table` is the one before the record."""
-        event, ids, now, detail, values = record
-        self._world.seen[event] += 1
-        for position, id in enumerate(ids):
-            if event == events.ADD and values[position]:  # steps have no arguments
-                require(id not in self.works, "a call is accepted once", id)
-                self.works[id] = self._world.work_in(values[position])
-                if self._world.limits:
-                    self._world.limits.on_accepted(id, now)
-            elif event == events.SEND:
-                self.sent_at[id] = now
-            elif event == events.HAND_OVER:
-                self.works[id].was_handed_over = True
-            elif event == events.CANCEL and id in self.works:
-                self.works[id].keys_freed += bool(self.works[id].options.key)
-            elif event == events.REMAKE:
-                self.ended.remove(id)
-                self.works[id].was_made_again = True
-                check_loss(self.works[id], self._world)
-            elif event == events.RETRY:
-                self._check_loss(table.calls[id], detail[2])
-            elif event == events.END and values is None:  # it is refused
-                self.works.pop(id, None)
-            elif event == events.END:
-                self._check_loss(table.calls[id], detail[1])
-                if id in self.works:
-                    value = values[position]
-                    self._check_end(table.calls[id], *detail, value if isinstance(value, bytes) else value[0])
-
-    def _check_loss(self, call: Call, error: str) -> None:
-        if call.state == SENT and error in (ENDED, SILENT):
-            self._world.seen["an executor is silent" if error == SILENT else "an executor is gone"] += 1
-            self.given_up.add((call.detail[1], call.value))
-            executor = self._world.executors[call.detail[0][0]]
-            is_well = executor.is_up and executor.session == call.detail[1]
-            was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[call.id]
-            require(not (is_well and was_well), "no call of a healthy executor is given up", call.id)
-
-    def _check_end(self, call: Call, kind: int, error: str, answer: bytes) -> None:
-        work = self.works[call.id]
-        require(call.id not in self.ended, "a call ends once", call.id)
-        self.ended.add(call.id)
-        work.endings.append(answer)
-        work.has_failed |= kind != pb.Outcome.DONE
-        if kind == pb.Outcome.DONE:
-            require(work.is_right(self._world.result_in(answer)), "a result is right", work, answer)
-        elif (remote := cb.Value.FromString(answer).error).input_id:
-            source = self.works[remote.input_id]
-            self._world.seen["a call fails with its input"] += 1
-            require(work.needs(source), "an error names an input of its call", work, source)
-            if remote.cause != cb.RemoteError.RESULT_LOST:
-                require(source.has_failed, "an error names the call that has caused it", work, source)
-            elif NOT_STORED in error:
-                require(self._world.store.had_faults, "an error has a cause", work, error)
-            else:
-                check_loss(source, self._world)
-                is_blocked = BLOCKED in error and (source.options.limit or source.options.lock)
-                has_reason = "retries" in error or source.has_files or is_blocked
-                require(has_reason, "a lost result is made again", source, error)
-        elif kind == pb.Outcome.FAILED:
-            is_loss = error in (ENDED, SILENT, CRASHED) or (len(work.invalid) == 2 and "counts" in error)
-            require(is_loss or (work.failures and error == work.failure), "an error has a cause", work, error)
-            may_retry = is_loss or error == "KeyError" or work.options.retry_on == (Exception,)
-            is_last = call.failures + call.header.fields.repetition >= call.header.options.retries
-            require(is_last or call.marks or not may_retry, "a call gets all its retries", work, error)
-        else:
-            work.keys_freed += bool(work.options.key)
-            has_cause = work.may_be_cancelled if kind == pb.Outcome.CANCELLED else work.has_files
-            require(
-                has_cause, "only a call that is cancelled or has lost its files does not run", work, error
-            )
+_SETTINGS: Final = {BATCHED: FunctionSettings(BATCH_SIZE, 0.05)}
+_CATALOG: Final = Update(
+    1, 0, True, {name: dag.SerializeToString() for name, dag in DAGS.items()}, settings=_SETTINGS
+)
 
 
 class ProgramFile(dict[int, Program]):
@@ -202,27 +56,6 @@ class ProgramFile(dict[int, Program]):
         return self
 
 
-class _Connection(sqlite3.Connection):
-    def transaction(self) -> _Connection:
-        self.execute("BEGIN")
-        return self
-
-    def __del__(self) -> None:
-        self.close()
-
-
-class JobsInMemory(JobFile):
-    def __init__(self) -> None:
-        super().__init__("", is_durable=False)
-        self._connection: Any = sqlite3.connect(
-            ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
-        )
-
-    def _connect(self) -> Any:
-        self._connections[2:] = []  # each process opens it again
-        return self._connection
-
-
 class Ingress(Process):
     """It is also the handler's `Outside` and its sender."""
 
@@ -231,10 +64,11 @@ class Ingress(Process):
     def __init__(self, world: World, config: Config) -> None:
         super().__init__(world)
         self.config = config
-        self.journal = Journal(self)
+        self.journal = Journal(world)
         self.rules = Rules(world)
         self.unwritten = 0
-        self._programs, self._jobs = ProgramFile(), JobsInMemory()
+        self.job_file: JobsInMemory = world.jobs.disk if world.jobs else JobsInMemory()
+        self._programs = ProgramFile()
         self._known: list[Any] = []
         """The executors that the Policy knows."""
         world.ingress = self
@@ -242,12 +76,13 @@ class Ingress(Process):
     def start(self) -> None:
         super().start()
         world = self.world
+        world.clocks.on_ingress_started()
         stand_ins: Any = self, self.journal, self._programs, SimpleNamespace(add=_ignore, drop_oldest=_ignore)
         itself, journal, programs, forwarding = stand_ins
         self.handler = CallHandler(
             self.config,
             self,
-            Files(journal, programs, {}, self._jobs),
+            Files(journal, programs, {}, self.job_file),
             itself,
             forwarding,
             Counts(),
@@ -271,12 +106,22 @@ class Ingress(Process):
             self.kill()
             world.after(world.rng.choice([0.1, 0.5, 2.0]), self.start)
 
+    def lose_files(self) -> None:
+        """Its machine has failed, and the other actors with it."""
+        self.journal.clear()
+        self._programs.clear()
+        self._known = []
+
+    def stop_heartbeats(self) -> None:
+        self.life += 1
+        self._wakes_at = math.inf
+
     def turn(self, act: Act, *arguments: Any) -> None:
         handler, now = self.handler, self.world.now
         try:
             act(*arguments)
             handler.flush(now)
-        except _Killed:
+        except Killed:
             self.die()
             return
         if (due_at := max(handler.due_at(), now + 1e-6)) < self._wakes_at:
@@ -297,24 +142,24 @@ class Ingress(Process):
         self._restored_at = now = self.world.now
         for name in LIMITS if self.world.limits else ():
             self.handler.jobs.ledger.set_limit(name, LIMITS[name])
-        self.handler.learn(_DAGS, now)
+        self.handler.learn(_CATALOG, now)
         self.handler.learn_executors((self._known, {}), now)
 
     def _tick(self) -> None:
         now, timeout_s = self.world.now, self.config.scheduler.executor_timeout_s
-        for call in self.handler.owner.table.calls.values():
-            if call.state == SENT and call.detail[1]:
-                executor = self.world.executors[address := call.detail[0][0]]
-                gone_at = max(self._heard_at.get(address, 0.0), self._restored_at) + timeout_s
-                life, judged_at = self._verdicts.get(address, (-1, 0.0))
-                if life == executor.life and self.rules.sent_at.get(call.id, now) < judged_at:
-                    gone_at = min(gone_at, max(judged_at, self._restored_at))
-                require(now <= gone_at + PROMISED_S, "a call of an executor that is gone goes on", call.id)
+        for id, run in table.runs(self.handler.owner).items():
+            gone_at = max(self._heard_at.get(run.executor, 0.0), self._restored_at) + timeout_s
+            life, judged_at = self._verdicts.get(run.executor, (-1, 0.0))
+            is_judged = life == self.world.executors[run.executor].life
+            if is_judged and self.rules.sent_at.get(id, now) < judged_at:
+                gone_at = min(gone_at, max(judged_at, self._restored_at))
+            require(now <= gone_at + PROMISED_S, "a call of an executor that is gone goes on", id)
         for machine in self.world.machines.values():
             heard_at = max(
                 self._restored_at, *[self._heard_at.get(e.address, 0.0) for e in machine.executors]
             )
             machine.was_away |= now - heard_at >= min(timeout_s, AWAY_S) and not machine.has_left
+        self.handler.read_clock(now)
         self.handler.tick(now)
 
     # --- messages ---
@@ -327,8 +172,9 @@ class Ingress(Process):
         self.handler.pushed_when_synced(self.handler.requests.on_continuation)(body, self.world.now)
 
     def on_request(self, method: str, body: bytes, peer: Peer) -> None:
-        """`method` is one of `CallRequests`."""
-        handle = self.handler.when_synced(getattr(self.handler.requests, method))
+        """`method` is one of `CallRequests` or `JobHandler`."""
+        requests, jobs = self.handler.requests, self.handler.jobs
+        handle = self.handler.when_synced(getattr(requests if hasattr(requests, method) else jobs, method))
         try:
             reply = handle(body, peer, self.world.now)
         except RaySchedError as error:
@@ -398,7 +244,9 @@ class Ingress(Process):
         pass
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
-        then(self.world.now)
+        for key in keys:
+            self.remove(key)
+        self.after(DELAY_S, lambda: then(self.world.now))
 
     def remove_shared(self, program: str) -> None:
         """No program shares values."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from typing import Any, Final
 
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.rules import LimitSettings
+from tests.faults import simulated_table as table
 from tests.faults.simulated_world import World, require
 
 LIMITS: Final = {
@@ -28,6 +30,7 @@ class Limits:
         self._joined = defaultdict[str, dict[str, tuple[float, int]]](dict)
         """For each lock: when its calls are due, and in which order they were accepted."""
         self._begun: set[str] = set()
+        self._serials = itertools.count()
 
     def options(self) -> dict[str, Any]:
         """Return options for a call."""
@@ -41,12 +44,18 @@ class Limits:
         options = self._world.ingress.rules.works[id].options
         if options.lock:
             calls = self._joined[options.lock]
-            calls[id] = now + (options.delay_s + TIMER_S if options.delay_s else 0.0), len(calls)
+            calls[id] = now + (options.delay_s + TIMER_S if options.delay_s else 0.0), next(self._serials)
+
+    def on_forgotten(self, id: str) -> None:
+        """A call was refused after all, or lost."""
+        self._begun.discard(id)
+        for calls in self._joined.values():
+            calls.pop(id, None)
 
     def on_begun(self, request: RunRequest) -> None:
         """A function begins. An executor that the Ingress has given up may still run its calls."""
         world, options = self._world, request.header.options
-        runs = [each.begun for each in world.executors.values() if each.is_up and each.begun]
+        runs = [run for each in world.executors.values() if each.is_up for run in each.begun]
         runs = [
             each for each in runs if (each.owner.session, each.number) not in world.ingress.rules.given_up
         ]
@@ -67,10 +76,10 @@ class Limits:
             self._check_order(request.id, self._joined[options.lock])
 
     def _check_order(self, id: str, calls: dict[str, tuple[float, int]]) -> None:
-        """A result that is made again is outside the order."""
+        """A result that is made again is outside the order, and so is a refused job that has come back."""
         rules = self._world.ingress.rules
         self._begun.add(id)
-        for other in [] if rules.works[id].was_made_again else calls:
+        for other in [] if rules.works[id].was_made_again or id not in calls else calls:
             if calls[other] > calls[id]:
                 self._world.seen["a call waits for a lock"] += 1
                 require(other not in self._begun, "a lock keeps its order", id, other)
@@ -79,11 +88,7 @@ class Limits:
 
     def check_free(self) -> None:
         """All calls have ended. The process of one that was stopped may not have been missed yet."""
-        world, rules = self._world, self._world.ingress.handler.owner.rules
-        until = world.now + 30
-        while used := [
-            *rules.locks, *rules.waiting, *rules._lingering, *[rules.bytes] * bool(rules.bytes),
-            *[name for name, each in rules.limits.items() if each.holders or each.unstarted or each.waiting],
-        ]:  # fmt: skip
+        world, until = self._world, self._world.now + 30
+        while used := table.used_limits_and_locks(world.ingress.handler.owner):
             require(world.now < until, "no slot and no lock is lost", used)
             world.run(world.now + 1)

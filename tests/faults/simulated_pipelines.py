@@ -8,6 +8,7 @@ from typing import Final
 from ray_sched.client.calls import inputs, large_results
 from ray_sched.core.calls import results
 from ray_sched.core.calls.blobs import BLOBS
+from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress
 from tests.faults.simulated_programs import Program
@@ -47,7 +48,7 @@ class Pipelines:
     def plan(self, work: Work, program: Program, at_s: float, may_have_inputs: bool) -> float:
         """Give a call inputs among the earlier ones, and perhaps a large result. Return when it is made."""
         rng, earlier = self._world.rng, self._planned[program]
-        work.is_large = not work.is_stream and rng.random() < 0.7
+        work.is_large = not work.is_stream and rng.random() < 0.7 and not work.has_several_sinks
         sources = [each for each in earlier if not each.is_stream][-3:]
         if sources and may_have_inputs and not (work.options.key or work.continuation):
             work.inputs = rng.sample(sources, min(len(sources), rng.choice([1, 1, 2, 3])))
@@ -114,7 +115,11 @@ class Pipelines:
         for program in [each for each in self._programs if each.is_up and not each.was_taken_for_dead]:
             for future in [each for each in program.futures if each.large and each.work.makers == [machine]]:
                 is_stored = BLOBS + future.ref.name in stored
-                require(is_stored, "a machine leaves idle when the store has its results", future.work)
+                require(
+                    is_stored or future.work.is_lost,
+                    "a machine leaves idle when the store has its results",
+                    future.work,
+                )
 
     def read_all(self) -> None:
         for program, planned in self._planned.items():
@@ -132,14 +137,14 @@ class Pipelines:
             world.run(world.now + 2)
 
     def _left(self) -> Iterator[object]:
-        world, blobs = self._world, self._ingress.handler.owner.blobs
+        world, blobs = self._world, table.large_results(self._ingress.handler.owner)
         # A restarted Ingress does not know which programs have ended, and keeps their answers for a day.
         was_killed = world.seen["the Ingress is killed"]
         ended = [each.id for each in self._programs if not each.is_up or each.was_taken_for_dead]
-        for call in blobs.of:
-            if not (was_killed and call.header.caller in ended):
-                yield "in the table", call.id, call.holds
-        known = {blob.name for blob in blobs.of.values()}
+        for id, caller, _ in blobs:
+            if not (was_killed and caller in ended):
+                yield "in the table", id
+        known = {name for _, _, name in blobs}
         for machine in world.machines.values():
             if any(each.is_up for each in machine.executors):
                 yield from ((machine.ip, name) for name in machine.folder if name not in known)

@@ -13,10 +13,21 @@ from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.in_flight import InFlight
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import LargeResult
+from ray_sched.client.streams import Items
 from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
-from ray_sched.core.calls.programs import detached
-from ray_sched.errors import ExecutionError, KeyMissingError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.core.calls.programs import detached, program_of
+from ray_sched.core.executing.requests import RunRequest
+from ray_sched.errors import (
+    ExecutionError,
+    KeyMissingError,
+    KvsError,
+    NotRunningError,
+    QueueFullError,
+    RaySchedError,
+    RefusedError,
+    TimedOutError,
+)
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization.values import error_in
 from ray_sched.wire import answer_forms, message_types
@@ -27,6 +38,8 @@ from tests.faults.simulated_machines import check_loss, fetch, read_stored
 from tests.faults.simulated_world import DAGS, Process, Work, World, require
 
 TIMEOUT_S: Final = 8.0
+ITEMS: Final = 3
+"""Of a stream."""
 OVERWRITTEN: Final = b"overwritten"
 _METHODS: Final = {
     message_types.SUBMIT: "on_submit",
@@ -35,6 +48,10 @@ _METHODS: Final = {
     message_types.CANCELLATION: "on_cancellation",
     message_types.LOCATE: "on_locate",
     message_types.RELEASE: "on_release",
+    message_types.CREDIT: "on_credit",
+    message_types.RETRY: "on_retry",
+    message_types.SCHEDULE: "on_schedule",
+    message_types.UNSCHEDULE: "on_unschedule",
 }
 OnReply = Callable[[list[bytes] | RaySchedError], None]
 
@@ -54,8 +71,40 @@ def check_answer(work: Work, answer: bytes) -> None:
     require(is_right, "a caller gets what its call has ended with", work, answer)
 
 
+class Reader(Items):
+    """Reads a stream without blocking, and checks its items. Each has the number of its attempt."""
+
+    def __init__(self, program: Program, future: Future) -> None:
+        stand_ins: Any = program, future
+        super().__init__(stand_ins[0])
+        self._program, self._future = program, future
+        self._items: list[bytes] = []
+        self._wake = lambda: program.after(0.0, self._read_all)
+        self.begin(stand_ins[1], lambda: None, lambda: None)
+
+    def _read_all(self) -> None:
+        future, items = self._future, self._items
+        try:
+            while self._is_ready() and (item := self.take()) is not None:
+                items.append(item)
+        except TimedOutError:  # see `close`
+            return
+        attempts, numbers = {item.split()[0] for item in items}, [int(item.split()[1]) for item in items]
+        require(len(attempts) <= 1, "all items of a stream come from one attempt", future.work)
+        has_all = future.is_done and future.exception() is None and not future.work.was_handed_over
+        count = ITEMS if has_all else len(items)
+        require(numbers == [*range(count)], "a stream has each item once, in order", future.work, items)
+
+    def close(self) -> None:
+        """An item is missing."""
+        work = self._future.work
+        require(self._program.was_taken_for_dead or work.is_lost, "a stream loses no item", work)
+        work.may_be_cancelled = True
+        super().close()
+
+
 class Future:
-    """Checks what `InFlight` gives it. It is also the call's `Items`."""
+    """Checks what `InFlight` gives it."""
 
     call: OpenCall
     ref: cb.BlobRef
@@ -76,14 +125,18 @@ class Future:
         self._callbacks: list[Callable[[Future], None]] = []
         self._program = program
         self._is_own = is_own
-        self._attempts: set[bytes] = set()
 
-    def add(self, progress: cb.Progress) -> None:
-        self._attempts.add(progress.item)
-        require(len(self._attempts) == 1, "all items of a stream come from one attempt", self.work)
+    def has_ended(self) -> bool:
+        return self.is_done
 
     def set_result(self, result: bytes | LWW | LargeResult | Callable[[], LWW]) -> None:
         work, world = self.work, self._program.world
+        if not self.call.wants_result:
+            assert isinstance(result, bytes)
+            self._end()
+            world.jobs.on_enqueued(result.decode())
+            self._program.after(world.rng.choice([0.0, 1.0, 8.0]), self._program.find, work)
+            return
         if isinstance(result, LargeResult):
             read: Any = result.read
             self.large, self.ref, work.are_files_gone = result, read.args[1], True
@@ -99,7 +152,9 @@ class Future:
         self._end()
         check_answer(work, self._raw)
         world.seen["a caller gets an answer" if self._is_own else "a call is found by another program"] += 1
-        if work.result_key and self._is_own and not work.was_handed_over and isinstance(result, bytes):
+        may_be_gone = work.was_handed_over or work.is_retried or world.was_head_lost
+        is_final = not (may_be_gone or work.has_several_sinks)  # later sinks write to the key, too
+        if work.result_key and self._is_own and is_final and isinstance(result, bytes):
             require(world.store.values.get(work.result_key) == result, "a result is stored first", work)
             work.is_overwritten = not work.options.detached
             world.store.put(work.result_key, OVERWRITTEN if work.is_overwritten else result)
@@ -116,11 +171,28 @@ class Future:
             has_cause = not self.call.is_accepted or self.work.has_files
         elif "original executors do not report" in str(error):  # only they have reported since a start
             has_cause = bool(self.work.options.limit or self.work.options.lock)
+        elif isinstance(error, RefusedError) and "original executor" in str(error):
+            has_cause = self._program.world.has_original and not self.call.is_accepted
         elif isinstance(error, KeyMissingError):
-            has_cause = not self._is_own and (self.work.was_handed_over or self.work.keys_freed > 0)
+            is_free = self.work.was_handed_over or (self.work.options.key and self.work.renewals > 0)
+            has_cause = (not self._is_own and bool(is_free)) or self._may_be_lost
+        elif isinstance(error, NotRunningError):
+            has_cause = self._program.was_taken_for_dead or self._may_be_lost
+        elif isinstance(error, QueueFullError):
+            has_cause = not self.call.wants_result
         else:
-            has_cause = isinstance(error, NotRunningError) and self._program.was_taken_for_dead
+            has_cause = isinstance(error, KvsError | RefusedError) and self._may_be_refused
         require(has_cause, "an accepted call gets its answer", self.work, error)
+
+    @property
+    def _may_be_refused(self) -> bool:
+        jobs = self._program.world.jobs
+        return bool(self.work.is_kept and jobs and jobs.disk.has_failed)
+
+    @property
+    def _may_be_lost(self) -> bool:
+        is_expired = self.work.is_kept and self._program.world.clocks.may_have_expired_rows
+        return bool(self.work.is_lost or is_expired or self._may_be_refused)
 
     def _end(self) -> None:
         require(not self.is_done, "a future ends once", self.id)
@@ -141,7 +213,7 @@ class Future:
 
     def raw(self, timeout_s: float) -> bytes:
         if self.large is not None:
-            require(self._program.was_taken_for_dead, "the Ingress knows the results of futures", self.work)
+            self._program.check_unknown(self.work)
             self._error = ExecutionError(UNKNOWN)
             raise self._error
         return self._raw
@@ -178,17 +250,16 @@ class Program(Process):
 
     # --- what the user does ---
 
-    def call(self, work: Work) -> None:
+    def call(self, work: Work, parent: RunRequest | None = None) -> Future | None:
+        """`parent` is the run whose function makes the call."""
         if self.is_leaving:
-            return
-        is_kept = work.options.detached or work.options.key
-        future = Future(
-            self, work, f"{detached(self.id) if is_kept else self.id}-{next(self._numbers)}", True
-        )
+            return None
+        id = f"{program_of(parent.id)}-{self.id}" if parent else self.id
+        future = Future(self, work, f"{detached(id) if work.is_kept else id}-{next(self._numbers)}", True)
         header = pb.CallHeader(
             name=work.name, is_dag=work.name in DAGS, options=work.options.message(), caller=self.id,
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream,
-            has_files=work.has_files,
+            has_files=work.has_files, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
         if work.continuation:
             following = cb.DagCall(output_key=work.result_key, reply_to=self.reply_to)
@@ -196,6 +267,8 @@ class Program(Process):
         arguments = arguments_of(work, work.has_files).SerializeToString()
         call = self._open(future, header.SerializeToString(), arguments)
         call.options, call.has_files = work.options, work.has_files
+        call.wants_result = not work.is_enqueued
+        call.items = Reader(self, future) if work.is_stream else None
         self.world.named[future.id] = work
         if work.inputs:
             call.dependencies = ArgumentDependencies()
@@ -203,6 +276,7 @@ class Program(Process):
             call.dependencies.futures = {each.id: each for each in sources}
         self.calls.unfinished[call.future] = call
         self.calls.send(call)
+        return future
 
     def _future_of(self, work: Work) -> Future | None:
         return next((each for each in self.futures if each.work is work and each.call.header), None)
@@ -259,14 +333,21 @@ class Program(Process):
         if error.cause != cb.RemoteError.RESULT_LOST or error.input_id:
             check_answer(future.work, result)
         elif UNKNOWN.encode() in result:
-            require(self.was_taken_for_dead, "the Ingress knows the results of futures", future.work)
+            self.check_unknown(future.work)
         else:
             check_loss(future.work, self.world)
+
+    def check_unknown(self, work: Work) -> None:
+        require(self.was_taken_for_dead or work.is_lost, "the Ingress knows the results of futures", work)
 
     def find(self, work: Work) -> None:
         """Wait for another program's call whose result is kept."""
         ids = [id for id, each in self.world.ingress.rules.works.items() if each is work]
-        if ids and not self.is_leaving and (name := work.options.key or ids[0]) not in self.calls.sent:
+        if (
+            ids
+            and not (self.is_leaving or work.result_key)
+            and (name := work.options.key or ids[0]) not in self.calls.sent
+        ):
             call = self.calls.sent[name] = self._open(Future(self, work, name, False), b"", b"")
             call.is_accepted = True
             self.calls._resume([name])
@@ -275,7 +356,6 @@ class Program(Process):
     def _open(self, future: Future, header: bytes, arguments: bytes) -> OpenCall:
         stand_in: Any = future
         future.call = OpenCall(stand_in, header, arguments, TIMEOUT_S, None)
-        future.call.items = stand_in
         self.futures.append(future)
         return future.call
 
@@ -316,7 +396,7 @@ class Program(Process):
         """The Ingress takes the program for dead, unless it reports again soon."""
         self.was_taken_for_dead = True
         for future in self.futures:
-            future.work.may_be_cancelled |= not (future.work.options.detached or future.work.options.key)
+            future.work.may_be_cancelled |= not future.work.is_kept
         if (ingress := self.world.ingress).is_up:
             ingress.handler.programs.closed(self._connection, self.world.now)
 
@@ -383,7 +463,7 @@ class OriginalProgram(Process):
 
     @property
     def is_settled(self) -> bool:
-        return all(key in self.world.store.values for key in self.accepted)
+        return all(key in self.world.store.values or work.is_lost for key, work in self.accepted.items())
 
     def call(self, work: Work) -> None:
         given, ingress = arguments_of(work, False), self.world.ingress

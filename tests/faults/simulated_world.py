@@ -8,7 +8,7 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.client.options import Options
 from ray_sched.kvs.lattices import LWW
@@ -43,8 +43,11 @@ _multiexec.type = cb.MULTIEXEC
 _multiexec.invalid_results.append(INVALID)
 PINNED: Final = ("p", "q")
 """The functions that an original executor holds."""
+BATCHED, BATCH_SIZE = "b", 3
+"""The function that takes batches."""
 RESULTS: Final = {
     "f": ["f(_)"],
+    BATCHED: ["b(_)"],
     "chain": ["h(g(f(_)))"],
     "diamond": ["k(g(f(_)),h(f(_)))"],
     "fork": ["g(f(_))", "h(f(_))"],
@@ -55,6 +58,25 @@ RESULTS: Final = {
     "": ["_"],
 }
 """A function returns its name and its arguments as text. So a result shows how it was computed."""
+
+
+class Features(NamedTuple):
+    """What a run has besides calls and their faults. With any of these, it has no original executors."""
+
+    is_durable: bool = False
+    """`kvs.path`, faults of the disk, and failures of the head's machine."""
+    has_delays: bool = False
+    has_clock_steps: bool = False
+    has_nested_calls: bool = False
+    has_batches: bool = False
+    has_many_streams: bool = False
+
+    @classmethod
+    def of(cls, seed: int) -> Features:
+        """Every other eight seeds have none."""
+        rng = random.Random(f"features {seed}")
+        shares = 0.7, 0.6, 0.0, 0.35, 0.35, 0.3
+        return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
 
 
 class ViolationError(AssertionError):
@@ -73,20 +95,28 @@ class Work:
     token: str
     name: str
     """Of the function or DAG."""
-    continuation: str
     options: Options
     run_s: float
-    bad_function: str
-    failures: int
+    continuation: str = ""
+    bad_function: str = ""
+    failures: int = 0
     """So many runs of `bad_function` fail."""
-    failure: str
+    failure: str = ""
     """KeyError, ValueError, crash or hang."""
-    invalid: str
+    invalid: str = ""
     """The functions whose results make that of the MULTIEXEC function invalid."""
-    is_stream: bool
-    has_files: bool
-    result_key: str
+    is_stream: bool = False
+    has_files: bool = False
+    result_key: str = ""
+    is_enqueued: bool = False
+    """Whether its program waits until it is on the disk."""
+    is_scheduled: bool = False
+    levels: int = 0
+    """How deep the calls go that it makes, and waits for."""
+    parent: Work | None = None
     inputs: list[Work] = field(default_factory=list)
+    ready_inputs: list[Work] = field(default_factory=list)
+    """Those whose results the disk had when the head's machine failed."""
     is_large: bool = False
     makers: list[Any] = field(default_factory=list)
     """The machines that have made its large result."""
@@ -94,8 +124,11 @@ class Work:
     has_failed: bool = False
     starts: Counter[str] = field(default_factory=Counter)
     """By function."""
-    keys_freed: int = 0
-    """How often its key became free, so that it may run again."""
+    renewals: int = 0
+    """How often it may run anew: its key became free, it was lost with the head, or somebody asked for it."""
+    is_retried: bool = False
+    is_lost: bool = False
+    """Whether the head's machine has failed while the disk had no row of it, or the sync of its row has."""
     may_be_cancelled: bool = False
     are_files_gone: bool = False
     was_handed_over: bool = False
@@ -106,10 +139,23 @@ class Work:
 
     def __repr__(self) -> str:
         fields = vars(self) | {
-            "options": " ".join(str(self.options.message()).split()), "endings": (),
+            "options": " ".join(str(self.options.message()).split()), "endings": (), "ready_inputs": (),
+            "parent": self.parent and self.parent.token,
             "inputs": [each.token for each in self.inputs], "makers": [each.ip for each in self.makers],
         }  # fmt: skip
         return str({name: value for name, value in fields.items() if value})
+
+    @property
+    def is_kept(self) -> bool:
+        return bool(self.options.key or self.options.detached)
+
+    @property
+    def has_several_sinks(self) -> bool:
+        return self.name == "fork" and not self.continuation
+
+    def lineage(self) -> list[Work]:
+        """Return this work, the one that has called it, and so on."""
+        return [self, *(self.parent.lineage() if self.parent else ())]
 
     def needs(self, other: Work) -> bool:
         return any(each is other or each.needs(other) for each in self.inputs)
@@ -117,7 +163,7 @@ class Work:
     def start(self, function: str) -> str:
         """Count a run, and return how it fails; "" if it does not."""
         self.starts[function] += 1
-        most = (self.options.retries + 1) * (1 + self.keys_freed) * (2 if function == "m" else 1)
+        most = (self.options.retries + 1) * (1 + self.renewals) * (2 if function == "m" else 1)
         require(self.starts[function] <= most, "no call runs more often than its options allow", self)
         return (
             self.failure if function == self.bad_function and self.starts[function] <= self.failures else ""
@@ -273,8 +319,11 @@ class World(Clock):
 
     UNIX_OFFSET_S: Final = 1.7e9
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, features: Features) -> None:
         super().__init__(1000.0)
+        self.features = features
+        self.clock_error_s = 0.0
+        self.was_head_lost = self.has_original = False
         self.rng = random.Random(seed)
         self.fault_rate = 0.0
         """The share of messages that are late. As many are lost, and as many repeated."""
@@ -293,9 +342,19 @@ class World(Clock):
         """What has happened, and how often."""
         self.ingress: Any = None
         self.limits: Any = None
+        self.jobs: Any = None
+        self.clocks: Any = None
         self.executors: dict[tuple[str, int], Any] = {}
         self.callers: dict[str, Any] = {}
         """By the address at which they take answers."""
+
+    def new_work(self, name: str, options: Options, run_s: float, **fields: Any) -> Work:
+        work = self.works[self.next_token.encode()] = Work(self.next_token, name, options, run_s, **fields)
+        return work
+
+    @property
+    def next_token(self) -> str:
+        return f"<work {len(self.works)}>"
 
     def work_in(self, data: bytes) -> Work:
         token = _TOKEN.search(data)
@@ -309,7 +368,7 @@ class World(Clock):
         return self.now
 
     def time(self) -> float:
-        return self.now + self.UNIX_OFFSET_S
+        return self.now + self.UNIX_OFFSET_S + self.clock_error_s
 
 
 _TOKEN: Final = re.compile(rb"<work \d+>")

@@ -9,7 +9,7 @@ import inspect
 import os
 import textwrap
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -17,18 +17,29 @@ from ray_sched.core.calls import table
 from ray_sched.core.calls.attempts import Attempts
 from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.callers import Callers
+from ray_sched.core.calls.dispatch import Dispatcher
 from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.executing.outcomes import Outcomes
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.jobs.schedules import Schedules
+from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.rules import NamedLimit
+from ray_sched.ingress.call_requests import CallRequests
+from ray_sched.ingress.job_handler import JobHandler
 from tests.faults.simulated import simulate
+from tests.faults.simulated_table import ALL_EVENTS
+from tests.faults.simulated_world import Features
 
 USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
+DURABLE = Features(is_durable=True)
+DELAYED = Features(is_durable=True, has_delays=True)
+BATCHES = Features(has_batches=True)
 RARE = (
-    *sorted(table.TRANSITIONS.keys() - {table.SHELVE}),  # no job is due that late
-    table.REWRITE,
+    *ALL_EVENTS,
     "a message is lost",
     "a message is repeated",
     "a successor reports a run that had started",
@@ -57,6 +68,18 @@ RARE = (
     "a limit is full",
     "a rate is used up",
     "a call waits for a lock",
+    "enqueue returns",
+    "a commit is not written",
+    "a commit is not synced",
+    "a commit is lost with the machine",
+    "a job is refused when its commit fails",
+    "a job is interrupted by the head's failure",
+    "all processes are killed",
+    "a waiting job is cancelled",
+    "a failed job runs again",
+    "a schedule makes a job",
+    "a call runs while a function waits",
+    "a batch has several calls",
 )
 """The usual number of seeds has to reach all of these."""
 
@@ -68,58 +91,117 @@ def test_the_guarantees_hold() -> None:
     assert SEEDS < USUAL_SEEDS or [what for what in RARE if not seen[what]] == []
 
 
-@pytest.mark.parametrize("seed", [SEED, SEED + 1])
-def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(seed: int) -> None:
-    for record in range(1, simulate(seed).ingress.journal.appended + 1):
+@pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED + 1, DELAYED)])
+def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
+    seed: int, features: Features
+) -> None:
+    for record in range(1, simulate(seed, None, features).ingress.journal.appended + 1):
         for is_written in False, True:
-            simulate(seed, (record, is_written))
+            simulate(seed, (record, is_written), features)
 
 
 @pytest.mark.parametrize("seed", [177, 241, 961, 979, 997, 1227, 1393, 4043, 6319, 7487, 8442, 8475, 8711])
 def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
-    simulate(seed)
+    simulate(seed, features=Features())
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
-    first, second = simulate(SEED), simulate(SEED)
+    first, second = (simulate(SEED, features=BATCHES) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)
 
 
-@pytest.mark.parametrize(
-    ("owner", "method", "right", "wrong", "rule"),
-    [
-        (Attempts, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"),
-        (CallOwner, "restore", "if call.header.key and", "if False and", "runs more often"),
-        (Outcomes, "start", "self._save(", "(", "runs more often"),
-        (Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
-        (Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"),
-        (table, "_fields_of", "c.failures", "0", "a restored table equals"),
-        (Callers, "_close", "self._let_go(", "(", "nothing leaks"),
-        (Blobs, "flush", "remove=names", "", "nobody needs is removed"),
-        (NamedLimit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"),
-        (NamedLimit, "room", " - len(self.unstarted)", "", "a rate holds"),
-    ],
-    ids=[
-        "one retry too many",
-        "a restart forgets keys",
-        "an executor does not save a start",
-        "a lost run is not reported",
-        "Ray's verdict is ignored",
-        "a snapshot lacks the attempts",
-        "an ended program holds its results",
-        "large results are not removed",
-        "a limit admits all calls",
-        "a rate ignores calls that are on their way",
-    ],
-)
-def test_the_simulation_finds_a_bug(
-    monkeypatch: pytest.MonkeyPatch, owner: object, method: str, right: str, wrong: str, rule: str
-) -> None:
-    source = textwrap.dedent(inspect.getsource(getattr(owner, method)))
-    assert source.count(right) == 1
+class Bug(NamedTuple):
+    """A piece of a method is replaced. Then runs with these features break the rule."""
+
+    owner: object
+    method: str
+    right: str
+    wrong: str
+    rule: str
+    features: Features = Features()
+
+
+BUGS = {
+    "one retry too many": Bug(
+        Attempts, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"
+    ),
+    "a restart forgets keys": Bug(
+        CallOwner, "restore", "if call.header.key and", "if False and", "runs more often"
+    ),
+    "an executor does not save a start": Bug(Outcomes, "start", "self._save(", "(", "runs more often"),
+    "a lost run is not reported": Bug(Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
+    "Ray's verdict is ignored": Bug(
+        Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"
+    ),
+    "a snapshot lacks the attempts": Bug(table, "_fields_of", "c.failures", "0", "a restored table equals"),
+    "an ended program holds its results": Bug(Callers, "_close", "self._let_go(", "(", "nothing leaks"),
+    "large results are not removed": Bug(Blobs, "flush", "remove=names", "", "nobody needs is removed"),
+    "a limit admits all calls": Bug(
+        NamedLimit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"
+    ),
+    "a rate ignores calls that are on their way": Bug(
+        NamedLimit, "room", " - len(self.unstarted)", "", "a rate holds"
+    ),
+    "enqueue does not wait for the disk": Bug(
+        CallRequests, "on_submit", "if kept and", "if False and", "when enqueue returns", DURABLE
+    ),
+    "a run does not wait for the disk": Bug(
+        JobHandler, "pass_gates", "self.ledger.gates", "{}", "the start of an attempt", DURABLE
+    ),
+    "a running row has lost no attempt": Bug(
+        Ledger,
+        "_load",
+        "row.state == states.RUNNING",
+        "False",
+        "runs more often|start of an attempt",
+        DURABLE,
+    ),
+    "a schedule's jobs overlap": Bug(
+        Schedules, "_advanced", "before is not None", "False", "has one open job", DURABLE
+    ),
+    "shelved jobs stay on the disk": Bug(
+        Ledger, "_load_due", "self.unix_s(now) + NEARLY_DUE_S", "0", "every accepted call ends", DELAYED
+    ),
+    "a loaded job does not wait": Bug(
+        Ledger, "_load", "max(call.detail[1], now)", "now", "before its time", DELAYED
+    ),
+    "a restart drops unread items": Bug(
+        Results,
+        "repeat_items",
+        "if call.header.reply_to",
+        "if False",
+        "a stream",
+        Features(has_many_streams=True),
+    ),
+    "a waiting function keeps its executor": Bug(
+        Dispatcher,
+        "_next_with_room",
+        "executors.deep_room",
+        "()",
+        "every accepted call ends",
+        Features(has_nested_calls=True),
+    ),
+    "a batch is too large": Bug(
+        FunctionQueues,
+        "_take_batch",
+        "len(calls) < size",
+        "len(calls) < size + (size > 1)",
+        "not larger than",
+        BATCHES,
+    ),
+    "a repeated call joins a batch": Bug(
+        FunctionQueues, "queue_for", "call.failures or ", "", "a batch of its own", BATCHES
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS)
+def test_the_simulation_finds_a_bug(monkeypatch: pytest.MonkeyPatch, bug: Bug) -> None:
+    source = textwrap.dedent(inspect.getsource(getattr(bug.owner, bug.method)))
+    assert source.count(bug.right) == 1
     changed: dict[str, Any] = {}
-    exec(source.replace(right, wrong), vars(inspect.getmodule(owner)), changed)
-    monkeypatch.setattr(owner, method, changed[method])
-    with pytest.raises(AssertionError, match=rule):
+    exec(source.replace(bug.right, bug.wrong), vars(inspect.getmodule(bug.owner)), changed)
+    monkeypatch.setattr(bug.owner, bug.method, changed[bug.method])
+    with pytest.raises(AssertionError, match=bug.rule):
         for seed in range(1, 1 + USUAL_SEEDS):
-            simulate(seed)
+            simulate(seed, features=bug.features)

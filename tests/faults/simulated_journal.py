@@ -1,0 +1,237 @@
+"""The journal in the simulation of faults. It is in memory.
+
+Each record is checked here, since it shows all that has happened to the calls.
+"""
+
+from __future__ import annotations
+
+import marshal
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from ray_sched.core.calls.inputs import BLOCKED, NOT_STORED, UNKNOWN
+from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
+from ray_sched.core.jobs.ledger import INTERRUPTED
+from ray_sched.core.jobs.rows import Row
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.faults import simulated_table as table
+from tests.faults.simulated_disk import FULL, NOT_SYNCED
+from tests.faults.simulated_executors import CRASHED
+from tests.faults.simulated_machines import check_loss
+from tests.faults.simulated_table import Change, Replica
+from tests.faults.simulated_world import LATE_S, Work, World, require
+
+
+class Killed(BaseException):
+    """Ends the Ingress in the middle of a turn."""
+
+
+class Journal:
+    """As the real one."""
+
+    is_complete, is_behind, size = True, False, 0
+
+    def __init__(self, world: World) -> None:
+        self._snapshot: Callable[[], Iterable[Any]] = tuple
+        self.appended = 0
+        self.kills: dict[int, bool] = {}
+        """The records at which the Ingress is killed, and whether each is written before."""
+        self._world = world
+        self._replica = Replica()
+        self._records: list[bytes] = []
+
+    @property
+    def snapshot(self) -> Callable[[], Iterable[Any]]:
+        return self._snapshot
+
+    @snapshot.setter
+    def snapshot(self, snapshot: Callable[[], Iterable[Any]]) -> None:
+        """A new process has restored its calls. The changes that this has made get into no record."""
+        self._snapshot = snapshot
+        self._check(table.unsaved(self._world.ingress.handler.owner))
+
+    def clear(self) -> None:
+        self._records, self._replica = [], Replica()
+
+    def records(self) -> Iterable[Any]:
+        return map(marshal.loads, self._records)
+
+    def append(self, records: list[Any]) -> None:
+        world = self._world
+        self.appended += 1
+        is_written = self.kills.get(self.appended)
+        if is_written is False:
+            raise Killed
+        self._records.append(marshal.dumps(records))
+        self._check(marshal.loads(self._records[-1]))
+        self._compare()
+        if world.rng.random() < 0.03:
+            world.seen["the journal is replaced by a snapshot"] += 1
+            self.rewrite()
+        if is_written:
+            raise Killed
+
+    def _check(self, records: list[Any]) -> None:
+        for record in records:
+            self._world.seen[table.event_of(record)] += 1
+            for change in self._replica.apply(record):
+                self._world.ingress.rules.check(change)
+
+    def rewrite(self) -> None:
+        self._records, self._replica = [*map(marshal.dumps, self._snapshot())], Replica()
+        for records in self.records():
+            for record in records:
+                self._replica.apply(record)
+        self._compare()
+
+    def _compare(self) -> None:
+        differences = self._replica.differences(self._world.ingress.handler.owner)
+        require(not differences, "a restored table equals the one before", *differences)
+
+
+class Rules:
+    """Checks each change in the journal against what has really happened in the world."""
+
+    def __init__(self, world: World) -> None:
+        self.works: dict[str, Work] = {}
+        """By the ids of the accepted calls."""
+        self.ended: set[str] = set()
+        self.sent_at: dict[str, float] = {}
+        self.given_up: set[tuple[int, int]] = set()
+        """The sessions and numbers of the runs whose executors have counted as gone."""
+        self._world = world
+
+    def check(self, change: Change) -> None:
+        id, work = change.id, self.works.get(change.id)
+        self._check_loss(change)
+        match change.what:
+            case table.ACCEPTED:
+                self._on_accepted(change)
+            case table.LOADED if change.arguments and (not work or id in self.ended):
+                self._on_come_back(change)
+            case table.REFUSED:
+                self.works.pop(id, None)
+            case table.SENT_OFF:
+                self._on_sent(id, change.at)
+            case table.HANDED_OVER if work:
+                work.was_handed_over = True
+            case table.CANCELLED if work:
+                work.renewals += bool(work.options.key)
+            case table.MADE_AGAIN if work:
+                self.ended.remove(id)
+                work.was_made_again = True
+                check_loss(work, self._world)
+            case table.ENDED if work:
+                self._check_end(work, change)
+
+    def on_journal_lost(self, rows: Mapping[str, Row]) -> None:
+        """The head's machine has failed, and these rows are left."""
+        for id, work in [*self.works.items()]:
+            if id not in rows:
+                work.is_lost = True
+                work.renewals += not work.is_kept
+                self._forget(id)
+            elif not rows[id].ended_at:
+                self.ended.discard(id)
+                answers = cb.Arguments.FromString(rows[id].inputs).inputs
+                work.ready_inputs = [self._world.named[each] for each in answers if answers[each]]
+            else:
+                self.ended.add(id)
+
+    def _forget(self, id: str) -> None:
+        del self.works[id]
+        self.ended.discard(id)
+        if self._world.limits:
+            self._world.limits.on_forgotten(id)
+
+    def _on_accepted(self, change: Change) -> None:
+        world, id = self._world, change.id
+        work, is_known = world.work_in(change.arguments), id in self.works
+        may_come_again = world.jobs and world.jobs.on_accepted(id, work, is_known)
+        if work.is_kept and world.clocks.may_have_expired_rows:
+            may_come_again = True
+            work.renewals += 1
+        if is_known:
+            require(may_come_again, "a call is accepted once", id)
+            self._forget(id)
+        self.works[id] = work
+        world.clocks.on_accepted(id, work, change.at)
+        if world.limits:
+            world.limits.on_accepted(id, change.at)
+
+    def _on_come_back(self, change: Change) -> None:
+        """An open row is loaded, although its call was refused or has ended."""
+        world = self._world
+        has_cause = world.jobs and world.jobs.disk.broken_until
+        require(has_cause, "a job comes back only if the sync of its row has failed", change.id)
+        work = self.works[change.id] = world.work_in(change.arguments)
+        work.is_lost = True
+        self.ended.discard(change.id)
+
+    def _on_sent(self, id: str, now: float) -> None:
+        self.sent_at[id], whole = now, id.partition("/")[0]
+        self._world.clocks.on_sent(whole, now)
+        if self._world.jobs:
+            self._world.jobs.on_sent(whole)
+
+    def _check_loss(self, change: Change) -> None:
+        if (run := change.run) is not None and change.error in (ENDED, SILENT):
+            self._world.seen[f"an executor is {'silent' if change.error == SILENT else 'gone'}"] += 1
+            self.given_up.add((run.session, run.number))
+            executor = self._world.executors[run.executor]
+            is_well = executor.is_up and executor.session == run.session
+            was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[change.id]
+            require(not (is_well and was_well), "no call of a healthy executor is given up", change.id)
+
+    def _check_end(self, work: Work, end: Change) -> None:
+        require(end.id not in self.ended, "a call ends once", end.id)
+        self.ended.add(end.id)
+        work.endings.append(end.answer)
+        work.has_failed |= end.outcome != pb.Outcome.DONE
+        if end.outcome == pb.Outcome.DONE:
+            require(work.is_right(self._world.result_in(end.answer)), "a result is right", work, end.answer)
+        elif (remote := cb.Value.FromString(end.answer).error).input_id:
+            self._check_input_error(work, remote, end.error)
+        elif end.error in (FULL, NOT_SYNCED):
+            self._world.seen["a job is refused when its commit fails"] += 1
+            require(end.id not in self._world.jobs.disk.synced, "a job on the disk is not refused", end.id)
+            self._forget(end.id)
+            work.is_lost |= end.error == NOT_SYNCED
+        elif end.outcome == pb.Outcome.FAILED:
+            self._check_failure(work, end)
+        else:
+            work.renewals += bool(work.options.key)
+            may_be_cancelled = any(each.may_be_cancelled for each in work.lineage())
+            has_cause = may_be_cancelled if end.outcome == pb.Outcome.CANCELLED else work.has_files
+            rule = "only a call that is cancelled or has lost its files does not run"
+            require(has_cause, rule, work, end.error)
+
+    def _check_input_error(self, work: Work, remote: cb.RemoteError, error: str) -> None:
+        source = self._world.named[remote.input_id]
+        self._world.seen["a call fails with its input"] += 1
+        require(work.needs(source), "an error names an input of its call", work, source)
+        if remote.cause != cb.RemoteError.RESULT_LOST:
+            require(source.has_failed, "an error names the call that has caused it", work, source)
+        elif UNKNOWN in error and source.is_lost:
+            self._world.seen["a job fails with an input that was lost with the head"] += 1
+            require(source not in work.ready_inputs, "a job keeps the results that are there", work, source)
+        elif NOT_STORED in error:
+            require(self._world.store.had_faults, "an error has a cause", work, error)
+        else:
+            check_loss(source, self._world)
+            is_blocked = BLOCKED in error and (source.options.limit or source.options.lock)
+            has_reason = "retries" in error or source.has_files or is_blocked
+            require(has_reason, "a lost result is made again", source, error)
+
+    def _check_failure(self, work: Work, end: Change) -> None:
+        error = end.error
+        is_loss = error in (ENDED, SILENT, CRASHED, INTERRUPTED) or (
+            len(work.invalid) == 2 and "counts" in error
+        )
+        if error == INTERRUPTED:
+            self._world.seen["a job is interrupted by the head's failure"] += 1
+            require(self._world.was_head_lost or work.is_lost, "an error has a cause", work, error)
+        require(is_loss or (work.failures and error == work.failure), "an error has a cause", work, error)
+        may_retry = is_loss or error == "KeyError" or work.options.retry_on == (Exception,)
+        require(not (may_retry and end.may_repeat), "a call gets all its retries", work, error)

@@ -1,0 +1,169 @@
+"""All that the simulation of faults knows about the inside of the Ingress: the fields of a call, the records
+of the journal, and the collections of the owner's parts. Its other files see only what this one returns."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any, Final, NamedTuple
+
+from ray_sched.core.calls import table as events
+from ray_sched.core.calls.call import ARGUMENTS, HELD, SENT, STEPS, Call
+from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.table import CallTable, Record
+from ray_sched.core.placement.executor import Address
+from ray_sched.ingress.handler import CallHandler
+from ray_sched.wire import calls_pb2 as pb
+
+ACCEPTED, REFUSED, SENT_OFF, HANDED_OVER = "accepted", "refused", "sent", "handed over"
+CANCELLED, REPEATED, MADE_AGAIN, ENDED, LOADED = "cancelled", "repeated", "made again", "ended", "loaded"
+"""What a record says of a call. `CANCELLED`: while it ran. `LOADED`: it comes from its row."""
+_MEANINGS: Final = {
+    events.SEND: SENT_OFF,
+    events.HAND_OVER: HANDED_OVER,
+    events.CANCEL: CANCELLED,
+    events.REMAKE: MADE_AGAIN,
+}
+ALL_EVENTS: Final = (*sorted(events.TRANSITIONS), events.REWRITE, events.ITEM, events.READ)
+
+
+class Run(NamedTuple):
+    """Of a call at one of our executors."""
+
+    executor: Address
+    session: int
+    number: int
+
+
+class Change(NamedTuple):
+    what: str
+    id: str
+    at: float
+    arguments: bytes = b""
+    """If it is `ACCEPTED`, or `LOADED` and open."""
+    outcome: int = pb.Outcome.DONE
+    error: str = ""
+    answer: bytes = b""
+    run: Run | None = None
+    """The one that it had before the change."""
+    may_repeat: bool = False
+    """Whether it had attempts left, and neither a cancel nor an item ruled them out."""
+
+
+class Replica:
+    """The table that a new process would restore from the records so far."""
+
+    def __init__(self) -> None:
+        self._table = CallTable(0)
+
+    def apply(self, record: Record) -> list[Change]:
+        event, ids, at, detail, values = record
+        changes = []
+        for position, id in enumerate(ids):
+            if event == events.ADD and values[position]:  # steps have no arguments
+                changes.append(Change(ACCEPTED, id, at, values[position]))
+            elif event == events.RESTORE:
+                changes.append(Change(LOADED, id, at, values[position][0]))
+            elif event == events.RETRY:
+                changes.append(Change(REPEATED, id, at, error=detail[2], run=_run_of(self._table.calls[id])))
+            elif event == events.END and values is None:
+                changes.append(Change(REFUSED, id, at))
+            elif event == events.END:
+                changes.append(_end_of(self._table.calls[id], at, *detail, values[position]))
+            elif event in _MEANINGS:
+                changes.append(Change(_MEANINGS[event], id, at))
+        self._table.restore([record])
+        return changes
+
+    def differences(self, owner: CallOwner) -> list[object]:
+        restored, before = _rows(self._table), _rows(owner.table)
+        return [] if restored == before else [restored, before]
+
+
+def event_of(record: Record) -> str:
+    return str(record[0])
+
+
+def _end_of(call: Call, at: float, outcome: int, error: str, value: Any) -> Change:
+    answer = value if isinstance(value, bytes) else value[0]
+    has_attempts = call.failures + call.header.fields.repetition < call.header.options.retries
+    may_repeat = has_attempts and not call.marks
+    return Change(ENDED, call.id, at, b"", outcome, error, answer, _run_of(call), may_repeat)
+
+
+def _run_of(call: Call) -> Run | None:
+    is_with_ours = call.state == SENT and call.detail[1]
+    return Run(call.detail[0][0], call.detail[1], call.value) if is_with_ours else None
+
+
+def _rows(table: CallTable) -> list[tuple[Any, ...]]:
+    return [
+        (id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.inputs,
+         table.unread.get(c) or None)
+        for id, c in table.calls.items()
+    ]  # fmt: skip
+
+
+# --- the present state ---
+
+
+def unsaved(owner: CallOwner) -> list[Record]:
+    """Return the records that the journal has not got."""
+    return owner.table.records
+
+
+def runs(owner: CallOwner) -> dict[str, Run]:
+    """Return the runs at our executors, by the ids of their calls."""
+    return {id: run for id, call in owner.table.calls.items() if (run := _run_of(call)) is not None}
+
+
+def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
+    """Yield each open call's id, whether it may be waiting for its arguments, and its state."""
+    for call in owner.table.calls.values():
+        if not call.is_over:
+            may_lack_arguments = call.state == HELD and call.detail[0] in (ARGUMENTS, STEPS)
+            yield call.id, may_lack_arguments, (call.state, call.detail)
+
+
+def waits_behind_arguments(owner: CallOwner, now: float) -> bool:
+    """Return whether a call needs the result of one that still has time to get its arguments."""
+    calls = owner.table.calls
+    inputs = (calls[id] for call in calls.values() if call.state == HELD for id in call.inputs if id in calls)
+    return any(each.state == HELD and each.detail[0] == ARGUMENTS and now < each.detail[1] for each in inputs)
+
+
+def large_results(owner: CallOwner) -> list[tuple[str, str, str]]:
+    """Return the id and the caller of each call with a large result, and the result's name."""
+    return [(call.id, call.header.caller, blob.name) for call, blob in owner.blobs.of.items()]
+
+
+def used_limits_and_locks(owner: CallOwner) -> list[object]:
+    rules = owner.rules
+    return [
+        *rules.locks, *rules.waiting, *rules._lingering, *[rules.bytes] * bool(rules.bytes),
+        *[name for name, each in rules.limits.items() if each.holders or each.unstarted or each.waiting],
+    ]  # fmt: skip
+
+
+def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
+    """Return what the Ingress still has, by subject. `accepted` has the calls that it has not refused."""
+    owner, waiting, results = handler.owner, handler.owner.dispatcher.waiting, handler.owner.results
+    left = {
+        "calls": [(call.id, call.state, call.holds) for call in owner.table.calls.values()],
+        "holds": [call.id for call in owner.table.forgotten if call.holds and call.id in accepted],
+        "sessions": owner.sessions.by_address,
+        "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
+        "timers": owner.timers,
+        "DAGs": owner._dag_runs,
+        "keys": results.keys._calls or results.keys.latest or results.keys._ended,
+        "waiting callers": results._watchers or results._unwritten,
+        "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
+        "large results": _filled(owner.blobs) + _filled(results.futures),
+        "streams": results.callers._streams or results.callers._bytes or owner.table.unread,
+        "jobs": _filled(handler.jobs.ledger) + _filled(handler.jobs.ledger._inputs),
+    }
+    return {name: what for name, what in left.items() if what}
+
+
+def _filled(part: object) -> list[str]:
+    """Return the names of an object's collections that are not empty."""
+    return [name for name, value in vars(part).items() if isinstance(value, Collection) and value]
