@@ -6,8 +6,8 @@ an actor's class, which would slow down each call.
 
 from __future__ import annotations
 
-import gc
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
@@ -28,9 +28,11 @@ from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.slices import Work
 from ray_sched.errors import TimedOutError
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.loop import IngressLoop
+from ray_sched.ingress.stalls import Collector
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import ports
 
@@ -51,7 +53,7 @@ class IngressActor:
         self._metrics = MetricsPublisher(config, names.INGRESS, self._loop.samples)
         freeze_loaded_objects()
         if not local_mode.is_on():
-            gc.set_threshold(50_000)  # waiting calls are many objects, but no garbage
+            self._loop.collector = Collector(time.monotonic())
 
     # --- events from other actors, in the order in which each of them sends ---
 
@@ -119,17 +121,21 @@ class IngressActor:
     def status(self) -> dict[str, Any]:
         return {"pid": os.getpid(), **self._in_loop(self._loop.status)}
 
+    def takes_calls(self) -> bool:
+        """Return whether the loop answers, and accepts calls."""
+        return self._in_loop(lambda now: self._loop.calls.takes_calls)
+
     def recent_calls(self, most: int) -> list[call_reports.CallReport]:
         """As `call_reports.recent_calls`."""
-        return self._in_loop(lambda now: call_reports.recent_calls(self._loop.calls.owner, most, now))
+        return self._report(lambda now: call_reports.recent_calls(self._loop.calls.owner, most, now))
 
     def ended_calls(self, after: int) -> tuple[int, list[call_reports.CallReport]]:
         """As `call_reports.ended_calls`."""
-        return self._in_loop(lambda now: call_reports.ended_calls(self._loop.calls.owner, after, now))
+        return self._short_report(lambda now: call_reports.ended_calls(self._loop.calls.owner, after, now))
 
     def one_call(self, name: str) -> call_reports.CallReport | None:
         """As `call_reports.one_call`."""
-        return self._in_loop(lambda now: call_reports.one_call(self._loop.calls.owner, name, now))
+        return self._short_report(lambda now: call_reports.one_call(self._loop.calls.owner, name, now))
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""
@@ -137,11 +143,11 @@ class IngressActor:
 
     def why(self, name: str) -> ActorTrace:
         """Return what is known about a call, a result's key, a function, a DAG, an executor or a request."""
-        return self._in_loop(lambda now: self._loop.calls.why(name, now))
+        return self._report(lambda now: self._loop.calls.why(name, now))
 
     def drain(self) -> int:
         """As `CallOwner.drain`."""
-        return self._in_loop(self._loop.calls.owner.drain)
+        return self._in_loop(self._loop.calls.drain)
 
     def stop(self) -> None:
         self._metrics.stop()
@@ -158,6 +164,25 @@ class IngressActor:
             except Exception as error:
                 done.set_exception(error)
 
+        return self._result_of(act, done)
+
+    def _report(self, report: Callable[[float], Work[T]]) -> T:
+        """As `_in_loop`, for a report about calls, which is made in slices."""
+        done: Future[T] = Future()
+        calls = self._loop.calls
+        work = calls.when_restored(report)
+        return self._result_of(
+            lambda now: calls.work.start(work, now, done.set_result, done.set_exception), done
+        )
+
+    def _short_report(self, report: Callable[[float], T]) -> T:
+        def in_one_slice(now: float) -> Work[T]:
+            yield 0
+            return report(now)
+
+        return self._report(in_one_slice)
+
+    def _result_of(self, act: Callable[[float], None], done: Future[T]) -> T:
         self._loop.mailbox.put(act)
         try:
             return done.result(LOOP_TIMEOUT_S)

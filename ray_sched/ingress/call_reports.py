@@ -29,6 +29,7 @@ from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import NamedLimit, describe
+from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -125,27 +126,30 @@ def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:
     }
 
 
-def recent_calls(owner: CallOwner, most: int, now: float) -> list[CallReport]:
+def recent_calls(owner: CallOwner, most: int, now: float) -> Work[list[CallReport]]:
     """Return the calls that have come or ended last, those that run, and the first ones that wait.
 
     `most` limits each of these.
     """
     table = owner.table
     latest = reversed(table.calls.values()), reversed(table.forgotten), reversed(table.latest_ended)
-    found = [
-        *(call for calls in (*latest, _sent(owner)) for call in itertools.islice(calls, most)),
-        *itertools.islice(owner.dispatcher.waiting, MAX_WAITING_SHOWN),
-        *itertools.islice(table.held.retrying, MAX_WAITING_SHOWN),
-        *itertools.islice(table.held.calls, MAX_WAITING_SHOWN),
-    ]
-    steps = defaultdict[str, list[Call]](list)
-    for step in (call for call in found if call.header.is_step):
-        steps[_whole_id(step)].append(step)
-    whole: dict[str, Call] = {}
-    for call in (*found, *filter(None, map(table.calls.get, steps))):
+    groups = [itertools.islice(calls, most) for calls in (*latest, _sent(owner))]
+    waiting = owner.dispatcher.waiting, table.held.retrying, table.held.calls
+    groups += [itertools.islice(calls, MAX_WAITING_SHOWN) for calls in waiting]
+    steps, whole = defaultdict[str, list[Call]](list), dict[str, Call]()
+    for call in [*itertools.chain(*groups)]:
         if not call.header.is_step:  # a job may have left the table and come back: the latest counts
             whole.setdefault(call.id, table.calls.get(call.id, call))
-    return [_report(owner, call, steps.get(call.id, []), now) for call in whole.values()]
+        else:
+            steps[id := _whole_id(call)].append(call)
+            if id in table.calls:
+                whole.setdefault(id, table.calls[id])
+        yield 1
+    reports = []
+    for call in whole.values():
+        reports.append(_report(owner, call, steps.get(call.id, []), now))
+        yield 1
+    return reports
 
 
 def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[CallReport]]:
@@ -239,10 +243,6 @@ def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
     return [each for each in candidates if each.header.is_step and _whole_id(each) == call.id]
 
 
-def _known(owner: CallOwner) -> Iterator[Call]:
-    return itertools.chain(owner.table.forgotten, owner.table.calls.values())
-
-
 def _whole_id(call: Call) -> str:
     """Return the id by which a caller knows a call, or the DAG call of which it is a step."""
     return call.id.rsplit("/", 3)[0] if call.header.is_step else call.id
@@ -262,9 +262,9 @@ def trace(
     executors: ExecutorTable,
     supply: Supply,
     now: float,
-) -> ActorTrace:
+) -> Work[ActorTrace]:
     """Return what is known about a call, a key, a function, a DAG, an executor or a request."""
-    found = _named(owner, name)[-MAX_FOUND:]
+    found = (yield from _named(owner, name))[-MAX_FOUND:]
     lines = [line for call in found for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
     if any(call.state == QUEUED for call in found):
@@ -279,18 +279,32 @@ def trace(
     return actor_trace([*lines, *requests.about(name)], current, (since, requests.since()))
 
 
-def _named(owner: CallOwner, name: str) -> list[Call]:
-    one, is_executor = owner.table.calls.get(name) or owner.recall(name), ":" in name
-    if one is not None and one.state != DONE:  # the page asks each second, and the queue may be long
+def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
+    """Return the calls that a name stands for, the latest last. The search ends with `MAX_FOUND`."""
+    table = owner.table
+    one = table.calls.get(name) or owner.recall(name)
+    if one is not None and one.state != DONE:  # the page asks each second
         return [one, *_forgotten_steps(owner, one), *owner.steps_of(one)]
-    return [
-        call
-        for call in (_known(owner) if name else ())
-        if name in (call.id, call.header.name, call.header.key, call.header.to.key)
-        or (call.header.is_step and name == _whole_id(call))
-        or (call.header.is_dag and name in _functions_of(owner, call))
-        or (is_executor and name in _executors_of(call))
-    ]
+    is_id = one is not None and one.id == name
+    latest_first = [one] if one and is_id else [*reversed(table.calls.values())]
+    latest_first += reversed(table.forgotten)
+    found: list[Call] = []
+    for some in in_slices(latest_first if name else ()):
+        found += [call for call in some if _has_name(owner, call, name)]
+        if len(found) >= MAX_FOUND:
+            break
+        yield len(some)
+    return found[::-1]
+
+
+def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
+    header = call.header
+    return (
+        name in (call.id, header.name, header.key, header.to.key)
+        or (header.is_step and name == _whole_id(call))
+        or (header.is_dag and name in _functions_of(owner, call))
+        or (":" in name and name in _executors_of(call))
+    )
 
 
 def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:

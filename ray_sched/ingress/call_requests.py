@@ -7,6 +7,7 @@ Our clients send the messages of `calls.proto`. Original clients and clients of 
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -15,9 +16,11 @@ from ray_sched.core.calls.call import DONE, Header, header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.calls.owner import CallOwner, Refusals
-from ray_sched.core.calls.programs import detached, is_program
+from ray_sched.core.calls.programs import is_program
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
+from ray_sched.ingress.cancelling import Cancelling
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure
@@ -37,6 +40,8 @@ from ray_sched.wire.codec import (
 )
 from ray_sched.wire.sockets import check_response_address
 
+log = logging.getLogger(__name__)
+
 SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
 MAX_DELAY_S: Final = 100 * 365 * 86_400
 MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
@@ -53,6 +58,7 @@ class CallRequests:
         self,
         owner: CallOwner,
         jobs: JobHandler,
+        work: LongWork,
         max_name_bytes: int,
         counts: Counts,
         reply: Callable[[Peer, Reply], None],
@@ -60,6 +66,8 @@ class CallRequests:
         self._owner = owner
         self._jobs = jobs
         self._ledger = jobs.ledger
+        self._work = work
+        self.cancelling = Cancelling(jobs.ledger, work)
         self._max_name_bytes = max_name_bytes
         self._counts = counts
         self._reply = reply
@@ -139,19 +147,28 @@ class CallRequests:
         body = self._refuse(refusals) if refusals else accepted(holder_id) if holder_id else OK.body
         self._reply(peer, Reply(body))
 
-    def on_cancellation(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+    def on_cancellation(self, body: bytes, peer: Peer, now: float) -> None:
+        message = parse(pb.Cancellation, body)
+        self._cancel(message.ids, message.scope, peer, now)
+
+    def _cancel(self, names: Iterable[str], scope: pb.Cancellation.Scope, peer: Peer, now: float) -> None:
         """The reply says whether a call was still waiting. For a job, it comes when that is on the disk."""
-        message, owner = parse(pb.Cancellation, body), self._owner
-        for id in message.ids:
-            if is_program(id) and id == detached(id):
-                self._ledger.recall_program(id, now)
-        self._ledger.note_changes(now)
-        cancelled = [owner.cancel(id, message.scope, now) for id in message.ids]
-        reply = cb.GenericResponse(success=any(cancelled)).SerializeToString()
-        if not (owner.is_durable and owner.table.changed):
-            return reply
-        self._jobs.when_settled(lambda error, now: self._reply(peer, Reply(reply)), now)
-        return None
+
+        def on_done(was_waiting: bool) -> None:
+            reply = Reply(cb.GenericResponse(success=was_waiting).SerializeToString())
+            has_slices = self._work.now > now
+            if self._owner.is_durable and (self._owner.table.changed or has_slices):
+                self._jobs.when_settled(lambda error, now: self._reply(peer, reply), self._work.now)
+            else:
+                self._reply(peer, reply)
+
+        def on_error(error: Exception) -> None:
+            if not isinstance(error, RaySchedError):  # a bug: it fails only this request
+                log.error("a request failed", exc_info=error)
+                self._counts["failed"] += 1
+            self._reply(peer, refusal(error))
+
+        self._work.start(self.cancelling.of_names(names, scope), now, on_done, on_error)
 
     def on_credit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         credit = parse(pb.Credit, body)
@@ -196,8 +213,11 @@ class CallRequests:
             self._owner.credit(call.id, call.read, now)
             return cb.GenericResponse().SerializeToString()
         if call.cancel:
-            was_waiting = self._owner.cancel(call.id, SCOPES.get(call.cancel, pb.Cancellation.WAITING), now)
-            return cb.GenericResponse(success=was_waiting).SerializeToString()
+            scope = SCOPES.get(call.cancel, pb.Cancellation.WAITING)
+            if is_program(call.id):
+                self._cancel([call.id], scope, peer, now)
+                return None
+            return cb.GenericResponse(success=self._owner.cancel(call.id, scope, now)).SerializeToString()
         if call.name or not call.calls:
             return self._on_original(call, body, "calls", peer, now)
         if len(call.calls) > BATCH_CALLS:

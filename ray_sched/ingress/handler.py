@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
@@ -27,7 +27,6 @@ from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.original_messages import CALL
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
-from ray_sched.core.calls.table import HAND_OVER, SEND
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
@@ -36,6 +35,7 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
+from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress import call_reports, earlier_files
@@ -43,11 +43,13 @@ from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.held_requests import Handle
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
+from ray_sched.ingress.journal_writer import JournalWriter
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.ingress.store_journal import StoreJournal
-from ray_sched.journal.record_file import SMALL_BYTES, PendingRecords
+from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields
 from ray_sched.wire import calls_pb2 as pb
@@ -56,10 +58,10 @@ from ray_sched.wire.codec import Reply, parse, parse_text, refusal
 
 log = logging.getLogger(__name__)
 
-SHRINK_BYTES: Final = 64 * SMALL_BYTES
-"""A larger journal is written anew when its table is nearly empty."""
 MAX_DEFERRED: Final = 100_000
-Handle = Callable[[bytes, Peer, float], "AnyReply | None"]
+BYTES_PER_CALL: Final = 50
+"""To estimate how many calls a request has."""
+T = TypeVar("T")
 
 
 class Outside(JobOutside, Protocol):
@@ -125,9 +127,9 @@ class CallHandler:
         self.table = ExecutorTable(config, places_calls=True)
         self.synced = threading.Event()
         """Set when all executors and DAGs are known. Then the calls of the journal go on."""
-        self.knows_executors = self.knows_dags = self._is_synced = False
-        self._deferred: deque[tuple[float, Callable[[float], None], Peer]] = deque()
-        """Requests that came before that: the deadline, what handles it, and who waits for a reply."""
+        self.knows_executors = self.knows_dags = self._is_synced = self._is_restoring = False
+        self._deferred: deque[tuple[float, Callable[[float], None], Peer, int]] = deque()
+        """Requests that came before that: the deadline, what handles it, who waits, and the size."""
         self._deferred_pushes: deque[Callable[[float], None]] = deque(maxlen=MAX_DEFERRED)
         self._updates = Subscriber()
         self._registered_us = 0
@@ -139,7 +141,7 @@ class CallHandler:
         self.history = Ring(config.constants.remembered)
         """Of the requests that the Scheduler got."""
         self.history.on_entry = entry_logger(log, logging.DEBUG)
-        self._debug = log.isEnabledFor(logging.DEBUG)
+        self.work = LongWork()
         self.programs = Programs(files.programs, now)
         choices = random.Random(config.policy.seed or rng.getrandbits(64))
         self._clock = clock = SteadyClock(time.time() - now)
@@ -154,7 +156,10 @@ class CallHandler:
             self._dispatcher.to_add[kind] = ""  # until the Policy says more
         self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
         self._ledger = self.jobs.ledger
-        self.requests = CallRequests(owner, self.jobs, config.constants.max_name_bytes, counts, outside.reply)
+        self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
+        self.requests = CallRequests(
+            owner, self.jobs, self.work, config.constants.max_name_bytes, counts, outside.reply
+        )
         self.executors = ExecutorUpdates(config, self.table, owner, out, events, counts)
         self._has_more = False
 
@@ -170,7 +175,7 @@ class CallHandler:
 
     def due_at(self) -> float:
         """Return when `flush` has something to do."""
-        if self._has_more:
+        if self._has_more or self.work:
             return -math.inf
         ahead = self.table.ahead
         return min(
@@ -185,6 +190,10 @@ class CallHandler:
     def flush(self, now: float) -> None:
         """Send the calls for which there is room, and all that the events since the last time have caused."""
         owner, effects, out = self.owner, self.owner.effects, self._out
+        self.work.go_on(now)
+        if self._is_restoring:
+            self.executors.flush(now)
+            return
         owner.release_due(now)
         self._has_more = self._dispatcher.send_waiting(now)
         if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
@@ -227,20 +236,8 @@ class CallHandler:
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
-        records = self.owner.table.records
-        if records or self._files.journal.is_behind:
-            for event, ids, _, detail, _ in records if self._debug else ():
-                for id in ids if event in (SEND, HAND_OVER) else ():
-                    executors = ",".join("{}:{}".format(*address) for address in detail[0])
-                    log.debug("a call is placed", extra=fields(id=id, executors=executors))
-            self._write_journal(self._files.journal.append, records)
-            records.clear()
-
-    def _write_journal(self, write: Callable[..., None], *records: Any) -> None:
-        try:
-            write(*records)
-        except OSError as error:
-            self._counts.warn("open calls are lost if the scheduler ends now", error)
+        if not self._is_restoring:
+            self._journal.save()
 
     # --- time ---
 
@@ -270,31 +267,37 @@ class CallHandler:
         for program in self.programs.dead(now):
             log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
             self.owner.results.depart(program, now)
-            self.owner.cancel(program, pb.Cancellation.RUNNING, now)
-            others = detached(program)
-            # The store keeps those that jobs use.
-            if not any(
-                program_of(call.id) == others and call.arguments for call in self.owner.table.calls.values()
-            ):
-                self._outside.remove_shared(program)
-        journal = self._files.journal
-        is_oversized = journal.size > SHRINK_BYTES and not self.owner.table.calls
-        if is_oversized or (not journal.is_complete and int(now) % 10 == 0):
-            self.save()
-            self._write_journal(journal.rewrite)
+            self.work.start(self._end_program(program), now)
+        self._journal.tick(now)
+
+    def _end_program(self, program: str) -> Work[None]:
+        yield from self.requests.cancelling.of_program(program, pb.Cancellation.RUNNING)
+        others = detached(program)
+        for calls in in_slices([*self.owner.table.calls.values()]):
+            if any(program_of(call.id) == others and call.arguments for call in calls):
+                return  # the store keeps the values that jobs use
+            yield len(calls)
+        self._outside.remove_shared(program)
 
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
-        while self._deferred and now >= self._deferred[0][0]:
-            _, _, peer = self._deferred.popleft()
+        is_waiting = not (self._is_synced or self._is_restoring)  # for other actors, which may never answer
+        while is_waiting and self._deferred and now >= self._deferred[0][0]:
+            peer = self._deferred.popleft()[2]
             self.answer(peer, refusal(NoResourcesError("the scheduler has just started: try again")))
         self.requests.send_acceptances()
         if self._reported and self._config.ray_address and self._dispatcher.sent == self._sent_before:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
         self._sent_before = self._dispatcher.sent
 
+    def drain(self, now: float) -> int:
+        """As `CallOwner.drain`."""
+        self._finish_restoring(now)
+        return self.owner.drain(now)
+
     def stop(self, now: float) -> None:
         """As `CallOwner.stop`."""
+        self._finish_restoring(now)
         self.jobs.take_back(now)
         self.owner.stop(now)
         self.flush(now)
@@ -348,10 +351,10 @@ class CallHandler:
                 self.answer(peer, refusal(error))
 
         def handle_or_defer(body: bytes, peer: Peer, now: float) -> AnyReply | None:
-            if self._is_synced:
+            if self._is_synced and not self._deferred:
                 return handle(body, peer, now)
             deadline = now + self._config.constants.table_timeout_s
-            self._deferred.append((deadline, lambda now: handle_later(body, peer, now), peer))
+            self._deferred.append((deadline, partial(handle_later, body, peer), peer, len(body)))
             return None
 
         return handle_or_defer
@@ -360,7 +363,7 @@ class CallHandler:
         """The same for a port without replies. Its messages wait as long as it takes."""
 
         def handle_or_defer(body: bytes, now: float) -> None:
-            if self._is_synced:
+            if self._is_synced and not self._deferred_pushes:
                 handle(body, now)
             else:
                 self._deferred_pushes.append(partial(handle, body))
@@ -422,7 +425,7 @@ class CallHandler:
         self._start_if_synced(now)
 
     def _start_if_synced(self, now: float) -> None:
-        if not (self.knows_dags and self.knows_executors) or self.synced.is_set():
+        if not (self.knows_dags and self.knows_executors) or self.synced.is_set() or self._is_restoring:
             return
         if not self.executors.is_restored:
             try:
@@ -430,51 +433,76 @@ class CallHandler:
             except KvsError as error:
                 self._counts.warn("the scheduler waits for its jobs", error)
                 return
-            self._restore(now)
+            self._is_restoring = True
+            self.work.start(self._restore(now), now, lambda _: self._start_if_synced(self.work.now))
+            return
         self._is_synced = True
         self.synced.set()
-        deferred, self._deferred = self._deferred, deque()
-        for _, handle, _ in deferred:
-            handle(now)
-        while self._deferred_pushes:
+        self.work.start(self._handle_deferred(), now)
+
+    def _handle_deferred(self) -> Work[None]:
+        while self._is_synced and self._deferred:
+            _, handle, _, size = self._deferred.popleft()
+            handle(self.work.now)
+            yield 1 + size // BYTES_PER_CALL
+        while self._is_synced and self._deferred_pushes:
             try:
-                self._deferred_pushes.popleft()(now)
+                self._deferred_pushes.popleft()(self.work.now)
             except RaySchedError as error:
                 self._counts.drop("deferred", error)
+            yield 1
 
-    def _restore(self, now: float) -> None:
-        """Go on with the calls of an earlier process."""
-        owner, journal = self.owner, self._files.journal
+    def _restore(self, now: float) -> Work[None]:
+        """Go on with the calls of an earlier process. Until its end, nothing is sent or written for them."""
+        owner = self.owner
         try:
-            owner.table.restore(record for records in journal.records() for record in records)
+            for records in self._files.journal.records():
+                for record in records:
+                    owner.table.restore([record])
+                    yield len(record[1])
             earlier_files.take_over(self._files.earlier, owner, now)
         except Exception:  # otherwise each further process would fail here, too
             log.exception("the journal of calls is damaged: calls after that point are lost")
-        self._ledger.reconcile(now)
+        yield from self._ledger.reconcile(now)
         starts = self._ledger.restore_limits()
-        owner.restore(now)
-        self._ledger.restore(now)
+        yield from owner.restore(now)
+        yield from self._ledger.restore(now)
         owner.restore_rules(starts, now)
         self.jobs.schedules.restore()
-        self.jobs.on_clock_step(now)
-        journal.snapshot = lambda: ([record] for record in owner.table.snapshot())
-        owner.table.records.clear()
-        self._write_journal(journal.rewrite)
+        self.jobs.on_clock_step(self.work.now)
+        yield from self._journal.begin()
         for path in self._files.earlier.values():
             path.unlink(missing_ok=True)
-        self.executors.on_restored(now)
+        for address in owner.sessions.by_address:  # their statuses did not count meanwhile
+            owner.sessions.on_alive(address, self.work.now)
+        self._is_restoring = False
+        self.executors.on_restored(self.work.now)
+
+    def _finish_restoring(self, now: float) -> None:
+        while self._is_restoring:
+            self.work.go_on(now)
 
     # --- reports ---
+
+    @property
+    def takes_calls(self) -> bool:
+        return self._is_synced and not self.owner.is_draining
+
+    def when_restored(self, report: Callable[[float], Work[T]]) -> Work[T]:
+        """Make a report about calls, but not from a table that is half restored."""
+        while self._is_restoring:
+            yield SLICE
+        return (yield from report(self.work.now))
 
     def status(self, now: float) -> dict[str, Any]:
         return {
             "dags": len(self._dispatcher.plans),
             **call_reports.status(self.owner, now),
             **self.jobs.status(now),
-            "takes_calls": self._is_synced and not self.owner.is_draining,
+            "takes_calls": self.takes_calls,
             "program_names": dict(self.programs.names),
         }
 
-    def why(self, name: str, now: float) -> ActorTrace:
+    def why(self, name: str, now: float) -> Work[ActorTrace]:
         policy = self._config.policy.name
         return call_reports.trace(name, self.owner, self.history, policy, self.table, self._supply, now)

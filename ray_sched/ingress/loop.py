@@ -35,7 +35,8 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
-from ray_sched.ingress.handler import CallHandler, Files, Handle
+from ray_sched.ingress.handler import CallHandler, Files
+from ray_sched.ingress.held_requests import Handle, HeldRequests
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
     KEEP_ALIVE_PROBES,
@@ -49,6 +50,7 @@ from ray_sched.ingress.request_ports import (
     request_handler,
 )
 from ray_sched.ingress.result_writer import ResultWriter
+from ray_sched.ingress.stalls import Collector, TurnTimer
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
@@ -101,6 +103,10 @@ class IngressLoop:
         self._stopping = threading.Event()
         self._has_written_jobs = False
         self._turns = Histogram("turn")
+        self._timer = TurnTimer()
+        self._held = HeldRequests()
+        self.collector: Collector | None = None
+        """Set it if the process belongs to the Ingress."""
 
         self._context = new_context()
         self._keys = Keys.of_group(config.security.curve)
@@ -177,6 +183,8 @@ class IngressLoop:
             "executors": self.executors.describe_executors(now),
             "waiting_requests": len(self._forwarding),
             "held_messages": self.out.held,
+            "loop_cpu_s": round(self._timer.total_s, 3),
+            "longest_turn_s": round(self._timer.longest_s, 3),
             **self.calls.status(now),
         }
 
@@ -224,6 +232,7 @@ class IngressLoop:
             message_types.LOCATE: when_synced(requests.on_locate),
             message_types.RELEASE: when_synced(requests.on_release),
         }
+        typed = {name: self._held.following(handle) for name, handle in typed.items()}
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handle = handlers.get(port, forward)
         receive: Callable[[Socket], list[bytes]] = receive_request
@@ -301,6 +310,7 @@ class IngressLoop:
                 longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
                 sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - time.monotonic())))
                 now = time.monotonic()
+                self._timer.between_turns(now)
                 if now >= next_tick:
                     calls.read_clock(now)
                 if woken:
@@ -322,10 +332,7 @@ class IngressLoop:
                     readiness.check_all()  # in case a signal was missed
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:
-                    calls.tick(now)
-                    self._writer.retry()
-                    self._near.renew()
-                    calls.flush(now)
+                    self._tick(now)
                     next_tick = now + self._config.constants.heartbeat_s
                 if now >= next_flush:
                     self._flush_statistics()
@@ -342,6 +349,16 @@ class IngressLoop:
             self.mailbox.close()
             self._near.remove()
             self._close()
+
+    def _tick(self, now: float) -> None:
+        self.calls.tick(now)
+        self._writer.retry()
+        self._near.renew()
+        self.calls.flush(now)
+        for peer in self._held.waiting_clients(now):
+            self.reply(peer, Reply(b""))
+        if self.collector is not None:
+            self.collector.tick(len(self.calls.owner.table.calls), now)
 
     def _write_last(self) -> None:
         """Let the store take the last results, and then commit the last changes of jobs."""
@@ -394,6 +411,7 @@ class IngressLoop:
 
     def reply(self, peer: Peer, reply: Reply) -> None:
         self.calls.save()
+        self._held.on_reply(peer, reply.body)
         reply_to(peer, reply, self.counts.drop)
         self._readiness.check(peer[0])
 

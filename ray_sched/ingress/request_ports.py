@@ -7,6 +7,7 @@ not parse are counted. Nothing here waits or raises an error in the loop.
 from __future__ import annotations
 
 import logging
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
@@ -32,6 +33,8 @@ log = logging.getLogger(__name__)
 
 MAX_MESSAGES: Final = 64
 """Messages of one port that are handled before the next port has its turn."""
+TURN_S: Final = 0.01
+"""The next port also has its turn after this time: a message may have hundreds of calls."""
 REPLIES_TOGETHER: Final = 16
 """Replies that are sent together at most. One by one, each would wake ZeroMQ's thread. But many would keep
 that thread and the clients waiting. So a turn first sends half as many as it usually has, and then more."""
@@ -113,7 +116,8 @@ def request_handler(
         nonlocal usual
         together = min(int(usual / 2 + 0.9), REPLIES_TOGETHER // 2)
         last = int(usual)
-        replied = False
+        replied = exhausted = False
+        until = time.monotonic() + TURN_S
         replies: list[tuple[Peer, AnyReply]] = []
         for number in range(MAX_MESSAGES):
             try:
@@ -154,8 +158,8 @@ def request_handler(
                     send(replies)
                     replied = True
                     together = min(2 * together, REPLIES_TOGETHER)
-        else:
-            exhausted = False
+            if time.monotonic() > until:
+                break
         if number:
             usual += (number - usual) / 8
         if replies:
@@ -179,7 +183,10 @@ def push_handler(
     max_bytes = limit.max_bytes
 
     def on_readable(socket: Socket, now: float) -> bool:
+        until = time.monotonic() + TURN_S
         for number in range(MAX_MESSAGES):
+            if number and time.monotonic() > until:
+                break
             try:
                 if number == 1 and not has_message(socket):
                     return False

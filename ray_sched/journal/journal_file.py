@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import marshal
 from collections.abc import Callable, Iterable
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.journal.record_file import SMALL_BYTES, RecordFile, read
+from ray_sched.journal.runtime_folder import make_again
 
 BOOT: Final = "boot "
 """A snapshot begins with this and the id of the machine's present start."""
@@ -41,7 +43,11 @@ class Journal:
         self._file = RecordFile(path, SMALL_BYTES)
         self.snapshot: Callable[[], Iterable[Any]] = tuple
         """Returns records that take the place of all earlier ones, also of one that is being added."""
+        self.may_grow = False
+        """Whether a full file gets larger. Otherwise a snapshot replaces it."""
         self._takes_records = True
+        self._next: RecordFile | None = None
+        self._is_next_ready = False
 
     @property
     def is_complete(self) -> bool:
@@ -57,14 +63,19 @@ class Journal:
 
     def append(self, record: Any) -> None:
         """Add a record of a change that the state already has. Raises OSError, as `rewrite` does."""
-        if self._takes_records and self._file.append(marshal.dumps(record)) is None:
-            self.rewrite()
+        if not self._takes_records or self._file.append(body := marshal.dumps(record)) is not None:
+            return
+        if self.may_grow:
+            with contextlib.suppress(OSError):
+                self._file.append_growing(body)
+                return
+        self.rewrite()
 
     def rewrite(self) -> None:
         """Replace the records by a snapshot. Raises OSError, and leaves no record then: an outdated state
         would make the next process repeat what is done."""
         try:
-            self._file = self._file.replaced_by([*map(marshal.dumps, (_boot(), *self._all_records()))])[0]
+            self._file = self._take_next() or self._whole_snapshot()
         except OSError:
             self._file.clear()
             self._takes_records = False
@@ -77,11 +88,61 @@ class Journal:
         before.close()
 
     def _all_records(self) -> Iterable[Any]:
-        return self.snapshot()
+        return () if self._is_next_ready else self.snapshot()
+
+    def _whole_snapshot(self) -> RecordFile:
+        self._drop_next()
+        return self._file.replaced_by([*map(marshal.dumps, (_boot(), *self._all_records()))])[0]
+
+    # --- a snapshot in parts ---
+
+    @property
+    def has_next(self) -> bool:
+        """Whether a snapshot in parts has begun. `rewrite` drops it."""
+        return self._next is not None
+
+    def begin_next(self) -> None:
+        """Begin a second file. This and `add_to_next` raise OSError; call `rewrite` then."""
+        self._drop_next()
+        make_again(self.path.parent)
+        self._next = RecordFile(self._next_path, SMALL_BYTES)
+        self.add_to_next(_boot())
+
+    def add_to_next(self, record: Any) -> None:
+        assert self._next is not None
+        self._next.append_growing(marshal.dumps(record))
+
+    def use_next(self) -> None:
+        """Let the second file take the place of the journal. Raises OSError, as `rewrite` does."""
+        self._is_next_ready = True
+        try:
+            self.rewrite()
+        finally:
+            self._is_next_ready = False
+
+    def _take_next(self) -> RecordFile | None:
+        if (file := self._next) is None or not self._is_next_ready:
+            return None
+        for record in self._all_records():
+            self.add_to_next(record)
+        file.path, self._next = file.path.replace(self.path), None
+        self._file.close()
+        return file
+
+    @property
+    def _next_path(self) -> Path:
+        return self.path.with_name(f"{self.path.name}.next")
+
+    def _drop_next(self) -> None:
+        if self._next is not None:
+            self._next.close()
+            self._next = None
+        self._next_path.unlink(missing_ok=True)
 
     def close(self, *, keep: bool) -> None:
         """Later records are ignored. May be called again."""
         self._takes_records = False
+        self._drop_next()
         self._file.close()
         if not keep:
             self._file.path.unlink(missing_ok=True)

@@ -24,6 +24,7 @@ END: Final = bytes(LENGTH_BYTES)
 REMOVED: Final = marshal.dumps(None)[0]
 """The first byte of a removed record. `marshal` ignores the others."""
 SMALL_BYTES: Final = 2**20
+GROWTH_BYTES: Final = 4 * SMALL_BYTES
 
 
 class RecordFile:
@@ -57,6 +58,16 @@ class RecordFile:
         self._map[self._end : start] = len(record).to_bytes(LENGTH_BYTES, "little")
         self._end = end
         return start
+
+    def append_growing(self, record: bytes) -> None:
+        """As `append`, but make the file larger if it has no room. Raises OSError."""
+        if self.append(record) is None:
+            more = len(record) + GROWTH_BYTES
+            with self.path.open("r+b") as file:
+                os.posix_fallocate(file.fileno(), self.size, more)
+            self._map.resize(self.size + more)
+            self.size += more
+            self.append(record)
 
     def record(self, start: int) -> bytes:
         return self._map[start : start + int.from_bytes(self._map[start - LENGTH_BYTES : start], "little")]

@@ -37,7 +37,7 @@ class GroupView:
     def takes_calls(self) -> bool:
         """Return whether the Ingress answers, and accepts calls."""
         try:
-            return bool(self._ask_ingress("status").get("takes_calls"))
+            return bool(self._ask_ingress("takes_calls"))
         except NotRunningError:
             return False
 

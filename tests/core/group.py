@@ -20,6 +20,7 @@ from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.core.policies import load_policy
+from ray_sched.core.slices import finish
 from ray_sched.serialization.values import error_in, failure, from_value, to_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -155,13 +156,14 @@ class Group:
         self.owner.table.restore(map(marshal.loads, self.journal))
         for node in self.nodes.values():
             self.table.on_status(node.status, self.now)
-        self.owner.restore(self.now)
+        finish(self.owner.restore(self.now))
         self.owner.restore_rules((), self.now)
         return self.flush() + [run for tid in self.nodes for run in self.report(tid)]
 
     def flush(self) -> list[RunRequest]:
         owner, effects, runs = self.owner, self.owner.effects, []
-        owner.release_due(self.now)
+        while owner.due_at() <= self.now:
+            owner.release_due(self.now)
         while self.dispatcher.send_waiting(self.now):
             pass
         owner.results.callers.flush(self.now)

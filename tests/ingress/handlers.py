@@ -13,6 +13,7 @@ from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import Reply
 from tests.core.group import DAGS, Node, value
 
 CONFIG = Config()
@@ -36,6 +37,7 @@ class Ingress(Ignore):
         self.writes: list[Any] = []
         self.fallbacks: list[Any] = []
         self.events: list[Any] = []
+        self.replies: list[bytes] = []
         config, me = CONFIG.replace(**settings), self
         self.files = Files.open(folder.joinpath, config)
         weakref.finalize(self, self.files.jobs.close)
@@ -63,11 +65,15 @@ class Ingress(Ignore):
     def add(self, event: object, *, urgent: bool = False) -> None:
         self.events.append(event)
 
+    def reply(self, peer: object, reply: Reply) -> None:
+        self.replies.append(reply.body)
+
     def request(self, message: cb.FunctionCall | pb.Submit) -> cb.GenericResponse:
         requests = self.handler.requests
         handle = requests.on_submit if isinstance(message, pb.Submit) else requests.on_call
         reply = handle(message.SerializeToString(), PEER, self.now)
         self.handler.flush(self.now)
+        reply = self.replies.pop() if reply is None else reply
         assert isinstance(reply, bytes)
         return cb.GenericResponse.FromString(reply)
 

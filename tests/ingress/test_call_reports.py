@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.core.slices import finish
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import NoResourcesError
 from ray_sched.ingress import call_reports
@@ -12,7 +13,7 @@ from tests.dags import dag
 
 
 def trace(group: Group, name: str) -> list[str]:
-    found = call_reports.trace(name, group.owner, Ring(1), "locality", group.table, {}, group.now)
+    found = finish(call_reports.trace(name, group.owner, Ring(1), "locality", group.table, {}, group.now))
     return [*(what for _, what in found.events), *found.current]
 
 
@@ -25,7 +26,7 @@ def test_the_latest_calls_are_reported_with_their_states() -> None:
     for id in "waiting", "cancelled":
         group.call(id=id)
     group.cancel("cancelled")
-    reports = call_reports.recent_calls(group.owner, 10, group.now)
+    reports = finish(call_reports.recent_calls(group.owner, 10, group.now))
     assert {each.id: (each.state, each.attempts) for each in reports} == {
         **{state: (state, 1) for state in ("done", "failed", "running")},
         **{state: (state, 0) for state in ("waiting", "cancelled")},

@@ -92,8 +92,8 @@ def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: Ingress) ->
     ids = [f"{'a' * 16}-{number}" for number in range(600)]
     for id in ids:
         ingress.request(cb.FunctionCall(name="new", id=id, reply_to=ADDRESS))
-    ingress.request(cb.FunctionCall(id="a" * 16, cancel=cb.WAITING))
-    assert [id.decode() for id, _ in ingress.pushed] == ids[1:]
+    assert ingress.request(cb.FunctionCall(id="a" * 16, cancel=cb.WAITING)).success
+    assert [id.decode() for id, _ in reversed(ingress.pushed)] == ids[1:]
 
 
 def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: Ingress) -> None:

@@ -5,6 +5,7 @@ There is no Ray here, so requests for the Scheduler are refused.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,13 +20,15 @@ from ray_sched.config import Config
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Status
+from ray_sched.core.slices import finish
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.loop import IngressLoop
 from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
-from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire.codec import WANTS_REASON, WORKING
+from ray_sched.wire.message_types import LOOKUP
 from ray_sched.wire.sockets import HIGH_WATER_MARK
 from tests.core.group import error_of
 from tests.dags import dag
@@ -188,7 +191,7 @@ def test_names_that_are_too_long_are_refused_and_not_remembered(ingress: Setting
     for call in too_long:
         port = ports.FUNCTION_CALL if isinstance(call, cb.FunctionCall) else ports.DAG_CALL
         assert "1025 bytes: the limit is 1024" in ingress.reason(port, call)
-    assert ingress.loop.calls.why(LONG, 0.0).events == ()
+    assert finish(ingress.loop.calls.why(LONG, 0.0)).events == ()
 
 
 @pytest.mark.parametrize("address", ["tcp://client.example:6460", "tcp://127.0.0.1:70000", "ipc:///tmp/x"])
@@ -390,3 +393,14 @@ def test_a_client_may_connect_before_the_executors_of_its_group_have_reported(co
         assert (b"only-ours" in setting.request(ports.CONNECT, WANTS_REASON)[1]) == bool(count)
     finally:
         setting.close()
+
+
+def test_a_client_hears_that_its_request_waits_for_the_start() -> None:
+    with running(**{"constants.table_timeout_s": 10 * WAIT_S}) as ingress:
+        client, number = ingress._socket(ports.FUNCTION_CALL, zmq.DEALER), (7).to_bytes(8, "little")
+        client.send_multipart([number, b"", b"", LOOKUP])
+        assert client.recv_multipart() == [WORKING, b"", b""]
+        ingress.begin()
+        while (reply := client.recv_multipart())[0] == WORKING:
+            pass
+        assert reply[0] == number and not ingress.loop._held.waiting_clients(math.inf)

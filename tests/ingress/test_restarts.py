@@ -15,6 +15,7 @@ from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
+from ray_sched.core.slices import finish
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2
@@ -38,7 +39,7 @@ class Ingress:
     def restore_call(self) -> Call:
         header = header_of(pb.CallHeader(name="d", is_dag=True).SerializeToString())
         [call] = self.owner.table.add(header, ["id"], [b""], 0.0)
-        self.owner.restore(0.0)
+        finish(self.owner.restore(0.0))
         return call
 
     def report(self, address: Address) -> None:

@@ -106,3 +106,32 @@ def test_a_closed_journal_takes_no_records(path: Path, keep: bool) -> None:
         state.change(2, bytes(SIZE))
     assert path.exists() == keep
     assert not keep or after_a_kill(path) == {1: b"before"}
+
+
+def test_a_journal_grows_while_its_snapshot_is_written_in_parts(path: Path) -> None:
+    state = State(path)
+    journal = state.journal
+    journal.may_grow = True
+    journal.begin_next()
+    for key in range(5):
+        state.change(key, b"old")
+        state.change(key, bytes(SIZE))
+        journal.add_to_next((key, state[key]))
+        assert after_a_kill(path) == state and journal.has_next
+    journal.use_next()
+    assert [*journal.records()] == [*state.items()]
+    state.change(0, b"later")
+    assert after_a_kill(path) == state and [*path.parent.iterdir()] == [path]
+    journal.close(keep=False)
+
+
+def test_a_journal_that_cannot_grow_takes_a_whole_snapshot(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = State(path)
+    state.journal.may_grow = True
+    state.journal.begin_next()
+    monkeypatch.setattr(record_file.RecordFile, "append_growing", no_room)
+    state.change(1, bytes(SIZE))
+    assert after_a_kill(path) == state and not state.journal.has_next
+    state.journal.close(keep=False)

@@ -60,6 +60,8 @@ class Inputs:
         """Of their arguments."""
         self.of: dict[Call, list[Call]] = {}
         """The inputs of each open call."""
+        self.on_ended: Callable[[Sequence[Call]], None] = lambda calls: None
+        """Gets the calls that have ended, while any call has inputs."""
         self._table = table
         self._blobs = blobs
         self._find = find
@@ -174,6 +176,7 @@ class Inputs:
     def on_over(self, calls: Sequence[Call], now: float) -> None:
         """Calls have ended, or have gone to original executors."""
         self.wake(calls)
+        self.on_ended(calls)
         for call in calls:
             self.forget(call)
             self._missed.pop(call, None)

@@ -33,7 +33,6 @@ from ray_sched.core.calls.call import (
     header_of,
 )
 from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
-from ray_sched.core.calls.programs import is_program, program_of
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession
 from ray_sched.core.calls.steps import DagRun, position_of
 from ray_sched.core.calls.table import (
@@ -50,6 +49,7 @@ from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.placement.rules import Start
+from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.errors import (
     BadMessageError,
     NoResourcesError,
@@ -267,13 +267,9 @@ class CallOwner(Attempts):
         self._place([call], now, again=False, has_begun=True)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
-        """Cancel a call, or all calls of a program. Returns whether one of them was waiting."""
-        calls = [] if (found := self.find(name)) is None else [found]
-        if not calls and is_program(name):
-            calls = [
-                c for c in self.table.calls.values() if program_of(c.id) == name and not c.header.is_step
-            ]
-        return any([self._cancel(call, scope, now) for call in calls if not call.header.is_step])
+        """Cancel a call by its id or key. Returns whether it was waiting."""
+        call = self.find(name)
+        return call is not None and not call.header.is_step and self._cancel(call, scope, now)
 
     def credit(self, id: str, read: int, now: float) -> None:
         """The caller of a generator has read so many items."""
@@ -409,14 +405,19 @@ class CallOwner(Attempts):
     # --- time ---
 
     def release_due(self, now: float) -> None:
-        """Go on with the HELD calls whose time has come, or that have their inputs, locks and limits."""
+        """Go on with a slice of the HELD calls whose time has come, or that have their inputs, and with those
+        that get their locks and limits."""
         inputs, blobs = self.inputs, self.blobs
-        while inputs.due or blobs.settled:
+        for _ in range(SLICE):
+            if not inputs.due and not blobs.settled:
+                break
             inputs.wake(blobs.settled)
             blobs.settled.clear()
             if inputs.due and (call := inputs.due.popleft()).state == HELD and call.detail[0] == INPUTS:
                 self.admit(call, now)
-        while self.timers and self.timers[0][0] <= now:
+        for _ in range(SLICE):
+            if not self.timers or self.timers[0][0] > now:
+                break
             due, _, call = heapq.heappop(self.timers)
             if call.state == HELD and call.detail[:2] == (PAUSE, due):
                 self._release(call, now)
@@ -467,48 +468,65 @@ class CallOwner(Attempts):
             elif not stays:
                 self.interrupt(call, pb.Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)
 
-    def restore(self, now: float) -> None:
-        """Go on with the calls that `table` has from an earlier process, once the DAGs are known."""
-        calls = [*self.table.calls.values()]
+    def restore(self, now: float) -> Work[None]:
+        """Go on with the calls that `table` has from an earlier process, once the DAGs are known. No event of
+        calls may happen before the end of this work."""
+        calls, steps, sent = [*self.table.calls.values()], list[Call](), list[Call]()
         for call in calls:
-            call.came_at = min(call.came_at, now)  # the machine may have restarted, and its clock with it
-            if call.state == HELD and call.detail[0] == STEPS:
-                run = DagRun(call, plan_of(parse(cb.Dag, call.detail[2])), call.detail[1])
-                self._dag_runs[run.name] = run
-                self.rules.linger(call)
-            if call.header.key and not call.header.is_step and CANCEL not in call.marks:
-                for earlier in self.results.keys.add(call):
-                    earlier.holds -= 1
-        steps = [call for call in calls if call.header.is_step]
+            self._restore_indexes(call, now)
+            steps += [call] * call.header.is_step
+            sent += [call] * (call.state == SENT)
+            yield 1
         for step in sorted(steps, key=lambda step: step.events[1] if step.state == DONE else now):
-            if (known := self._dag_runs.get(position_of(step)[0])) is not None:
-                known.add(step)
-                if step.state == DONE:
-                    known.on_ended(step)
-                continue
-            if step.state != DONE:  # its DAG has ended, and does not need it
-                self.table.transition([step], END, now, (pb.Outcome.CANCELLED, ""))
-            self.table.transition([step], FORGET, now)
-        self.sessions.restore([call for call in calls if call.state == SENT and call.detail[1]], now)
-        self.handed_over.restore([call for call in calls if call.state == SENT and not call.detail[1]], now)
+            self._restore_step(step, now)
+            yield 1
+        self.sessions.restore([call for call in sent if call.state == SENT and call.detail[1]], now)
+        self.handed_over.restore([call for call in sent if call.state == SENT and not call.detail[1]], now)
         for call in calls:
             if call.state != DONE and call.inputs:
                 self.inputs.take(call)
             elif call.state == DONE and not call.header.is_step and answer_forms.is_blob(call.answer):
                 self.blobs.add(call, [*filter(None, map(self.table.calls.get, call.inputs))], now)
+            yield 1
         self.results.repeat_items(now)
-        self.results.restore([call for call in calls if call.state == DONE and not call.header.is_step], now)
+        for some in in_slices(calls):
+            self.results.restore(
+                [call for call in some if call.state == DONE and not call.header.is_step], now
+            )
+            yield len(some)
         for call in calls:
-            if (call.state == QUEUED and call.queue is None) or (
-                call.state == HELD and call.detail[0] == RULES
-            ):
-                self.admit(call, now)
-            elif call.state == HELD and call.detail[0] == INPUTS:
-                self.inputs.due.append(call)
-            elif call.state == HELD and call.detail[0] != STEPS:  # for arguments, the client is asked again
-                latest = math.inf if call.header.is_job else now + 2 * LONGEST_PAUSE_S
-                due = min(call.detail[1], latest) if call.detail[0] == PAUSE else now
-                self._hold(call, HOLD, (PAUSE, due, *call.detail[2:]), now)
+            self._restore_wait(call, now)
+            yield 1
+
+    def _restore_indexes(self, call: Call, now: float) -> None:
+        call.came_at = min(call.came_at, now)  # the machine may have restarted, and its clock with it
+        if call.state == HELD and call.detail[0] == STEPS:
+            run = DagRun(call, plan_of(parse(cb.Dag, call.detail[2])), call.detail[1])
+            self._dag_runs[run.name] = run
+            self.rules.linger(call)
+        if call.header.key and not call.header.is_step and CANCEL not in call.marks:
+            for earlier in self.results.keys.add(call):
+                earlier.holds -= 1
+
+    def _restore_step(self, step: Call, now: float) -> None:
+        if (known := self._dag_runs.get(position_of(step)[0])) is not None:
+            known.add(step)
+            if step.state == DONE:
+                known.on_ended(step)
+            return
+        if step.state != DONE:  # its DAG has ended, and does not need it
+            self.table.transition([step], END, now, (pb.Outcome.CANCELLED, ""))
+        self.table.transition([step], FORGET, now)
+
+    def _restore_wait(self, call: Call, now: float) -> None:
+        if (call.state == QUEUED and call.queue is None) or (call.state == HELD and call.detail[0] == RULES):
+            self.admit(call, now)
+        elif call.state == HELD and call.detail[0] == INPUTS:
+            self.inputs.due.append(call)
+        elif call.state == HELD and call.detail[0] != STEPS:  # for arguments, the client is asked again
+            latest = math.inf if call.header.is_job else now + 2 * LONGEST_PAUSE_S
+            due = min(call.detail[1], latest) if call.detail[0] == PAUSE else now
+            self._hold(call, HOLD, (PAUSE, due, *call.detail[2:]), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
         """The last step of a restart, when the table has all open calls."""

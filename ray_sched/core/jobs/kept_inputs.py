@@ -9,7 +9,8 @@ on waiting for other jobs, and fails if it has waited for a plain call, because 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Final
 
 from ray_sched.core.calls.call import DONE, Call, header_of
@@ -31,30 +32,51 @@ class KeptInputs:
         self._use = use
         self._answers: dict[Call, dict[str, bytes]] = {}
         """For each job, by the ids of its inputs. A result that is not there yet is empty."""
-        self._incomplete: dict[Call, None] = {}
-        """The jobs that may get a result without a transition of their own."""
+        self._awaiting: dict[str, dict[Call, None]] = {}
+        """The open jobs that lack the result of each call, by its id."""
+        self._polled: dict[Call, None] = {}
+        """The jobs that wait for the store to get a large input. No event announces that."""
+        self.due: dict[Call, None] = {}
+        """The jobs for `grown`."""
         self._large: dict[Call, dict[Call, None]] = {}
         """The inputs that each job holds here."""
         self.copying: set[Call] = set()
         """The jobs of which a large input may still get to the store."""
+        owner.inputs.on_ended = self._on_ended
+
+    def _on_ended(self, calls: Sequence[Call]) -> None:
+        for call in calls if self._awaiting else ():
+            self.due.update(self._awaiting.pop(call.id, {}))
 
     def update(self, job: Call, now: float) -> bool:
         """Note the results that have come. Return whether there are any, or the copying has ended."""
         answers = self._answers.get(job) or self._answers.setdefault(job, dict.fromkeys(job.inputs, b""))
         missing, has_grown = [id for id, answer in answers.items() if not answer], False
         was_copying = job in self.copying
-        self.copying.discard(job)
+        self._stop_waiting(job)
+        is_polled = False
         for id in missing:
             source = self._owner.table.calls.get(id)
             if source is not None and source.state == DONE and source.detail[0] == pb.Outcome.DONE:
                 answers[id] = self._lasting(source, program_of(job.id), now)
                 has_grown |= bool(answers[id])
                 self._copy(job, source, now)
-        if job not in self.copying and (job.state == DONE or all(answers.values())):
-            self._incomplete.pop(job, None)
-        else:
-            self._incomplete[job] = None
+                is_polled |= self._owner.is_durable and not answers[id] and job.state != DONE
+            if not answers[id] and job.state != DONE:
+                self._awaiting.setdefault(id, {})[job] = None
+        if is_polled or job in self.copying:
+            self._polled[job] = None
         return has_grown or (was_copying and job not in self.copying)
+
+    def _stop_waiting(self, job: Call) -> None:
+        self.copying.discard(job)
+        self._polled.pop(job, None)
+        self.due.pop(job, None)
+        for id in self._answers.get(job, ()):
+            if (jobs := self._awaiting.get(id)) is not None:
+                jobs.pop(job, None)
+                if not jobs:
+                    del self._awaiting[id]
 
     def _copy(self, job: Call, source: Call, now: float) -> None:
         """Hold an input if it is large, and begin its copy if that is due."""
@@ -69,9 +91,13 @@ class KeptInputs:
             self._owner.blobs.keep(blob, now)
             self.copying.add(job)
 
-    def grown(self, now: float) -> list[Call]:
-        """Return the jobs whose rows have to be written again."""
-        return [job for job in [*self._incomplete] if self.update(job, now)]
+    def poll(self) -> None:
+        """Let `grown` look at the jobs whose large inputs are on their way to the store."""
+        self.due.update(self._polled)
+
+    def grown(self, now: float, most: int | None = None) -> list[Call]:
+        """Look at `most` of the `due` jobs, and return those whose rows have to be written again."""
+        return [job for job in [*islice(self.due, most)] if self.update(job, now)]
 
     def _lasting(self, source: Call, program: str, now: float) -> bytes:
         """Return an answer that needs no machine; none until a large result is in the store."""
@@ -90,9 +116,8 @@ class KeptInputs:
 
     def forget(self, job: Call, now: float) -> None:
         self._owner.results.release([*self._large.pop(job, ())], now)
-        self.copying.discard(job)
+        self._stop_waiting(job)
         self._answers.pop(job, None)
-        self._incomplete.pop(job, None)
 
     def restore(self, job: Call, serialized: bytes, now: float) -> None:
         """Give a job the inputs of its row."""

@@ -15,14 +15,15 @@ One commit is under way at a time, and has all that has changed since the one be
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import keys
 from ray_sched.core.calls.attempts import LONGEST_JOB_PAUSE_S, NO_EXECUTOR_PAUSE_S
-from ray_sched.core.calls.call import DONE, HELD, PAUSE, SENT, Call, Header, header_of
+from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, SENT, Call, Header, header_of
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.table import END, FORGET, FORGOTTEN, HOLD, MARKS, SEND, SHELVE, STORE
@@ -32,6 +33,7 @@ from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.rules import LimitSettings, Start
+from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.errors import RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
@@ -86,7 +88,7 @@ class Ledger:
         self._writing: dict[Call, Row] = {}
         self._written = Commit()
         self._gated: dict[Call, int] = {}
-        self._far: set[Call] = set()
+        self._far: OrderedDict[Call, None] = OrderedDict()
         """Shelved jobs that are in memory, too."""
         self._loaded: set[Call] = set()
         self._has_more = False
@@ -131,7 +133,7 @@ class Ledger:
         self.changes.limits[name] = settings
 
     def _note(self, call: Call, now: float) -> None:
-        self._far.discard(call)
+        self._far.pop(call, None)
         if call.state == FORGOTTEN:  # it was refused
             return
         if call.state == SENT and not call.detail[1]:  # original executors do not report its end
@@ -159,6 +161,7 @@ class Ledger:
         """Return the next commit. `on_committed` or `on_failed` follows. The last one waits for no result."""
         self.note_changes(now)
         if is_last:
+            self._inputs.poll()
             self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
         calls = {**self._dirty, **self.unstored} if is_last else self._dirty
         self._writing = {
@@ -182,11 +185,17 @@ class Ledger:
             if row.ended_at:
                 self._drop(call, now)
             elif row.is_shelved and not self._shelve(call, now):
-                self._far.add(call)
+                self._far[call] = None
         self.gates = {address: number for address, number in self.gates.items() if number >= self.number}
         self._gated = {call: number for call, number in self._gated.items() if number >= self.number}
+        if self._inputs.due:
+            self._note_inputs(now)
         if self._has_more:
             self._load_due(now)
+
+    def _note_inputs(self, now: float) -> None:
+        for call in self._inputs.grown(now, SLICE):
+            self._note(call, now)
 
     def on_failed(self, error: RaySchedError, now: float) -> None:
         """A commit has failed. The caller drops all messages that wait at `gates`."""
@@ -268,7 +277,7 @@ class Ledger:
         self.unconfirmed.discard(call)
         self._new.discard(call)
         self._only_keys.discard(call)
-        self._far.discard(call)
+        self._far.pop(call, None)
         self._loaded.discard(call)
         self._inputs.forget(call, now)
         if call in self._held:
@@ -295,9 +304,10 @@ class Ledger:
     def tick(self, now: float) -> None:
         self._now = now
         self.note_changes(now)
-        for call in self._inputs.grown(now):
-            self._note(call, now)
-        for call in [*self._far]:
+        self._inputs.poll()
+        self._note_inputs(now)
+        for call in [*islice(self._far, SLICE)]:
+            self._far.move_to_end(call)
             self._shelve(call, now)
         while self._recalled and self._recalled[0][0] <= now:
             call = self._recalled.popleft()[1]
@@ -314,9 +324,6 @@ class Ledger:
         if id not in self._table.calls:
             self._recall(self.rows.by_ids([id]), now)
         return self._table.calls.get(id)
-
-    def recall_program(self, program: str, now: float) -> None:
-        self._recall(self.rows.shelved_of(program), now)
 
     def _recall_name(self, name: str) -> Call | None:
         """`CallOwner.find` has no time. That of the last heartbeat is near enough."""
@@ -358,7 +365,7 @@ class Ledger:
             error = failure(INTERRUPTED, cause=cb.RemoteError.EXECUTOR_DIED)
             owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
         elif row.is_shelved and owner.is_far(call):
-            self._far.add(call)
+            self._far[call] = None
         else:
             owner.pause(call, max(call.detail[1], now), now)
         return call
@@ -435,21 +442,27 @@ class Ledger:
 
     # --- a restart ---
 
-    def reconcile(self, now: float) -> None:
-        """Compare the table, as the journal has it, with the rows. Call this before `CallOwner.restore`."""
+    def reconcile(self, now: float) -> Work[None]:
+        """Compare the table, as the journal has it, with the rows. Do this before `CallOwner.restore`."""
         self._now, changed = now, self._table.changed
         assert changed is not None
         changed.clear()
-        calls = {id: c for id, c in self._table.calls.items() if c.header.is_kept and not c.header.is_step}
-        for row in self.rows.by_ids([*calls]):
-            # The row has ended since the call came, or even without this journal: on another machine.
-            call = calls[row.id]
-            is_unstored = call.state == DONE and call.events[2] != STORE
-            if row.ended_at >= self.unix_s(call.came_at) and not is_unstored:
-                del calls[row.id], self._table.calls[row.id]
-        changed.update(dict.fromkeys(calls.values()))
-        for call in calls.values():
-            self._hold(call)
+        for some in in_slices([*self._table.calls.values()]):
+            calls = [call for call in some if call.header.is_kept and not call.header.is_step]
+            rows = {row.id: row for row in self.rows.by_ids([call.id for call in calls])}
+            for call in calls:
+                if (row := rows.get(call.id)) is not None and self._has_ended(call, row):
+                    self._table.drop(call.id)
+                    continue
+                self._hold(call)
+                if row is None or not _is_as_accepted(call, row):
+                    changed[call] = None
+            yield len(some)
+
+    def _has_ended(self, call: Call, row: Row) -> bool:
+        """Return whether a row has ended since its call came, or without this journal, on another machine."""
+        is_unstored = call.state == DONE and call.events[2] != STORE
+        return row.ended_at >= self.unix_s(call.came_at) and not is_unstored
 
     def restore_limits(self) -> list[Start]:
         """Set the limits, and return the attempts that count against their rates."""
@@ -457,12 +470,14 @@ class Ledger:
             self.owner.rules.set_limit(name, settings)
         return [start._replace(at=start.at - self.unix_s(0.0)) for start in self.rows.starts()]
 
-    def restore(self, now: float) -> None:
+    def restore(self, now: float) -> Work[None]:
         """Go on with the open rows that the table lacks."""
         self.note_changes(now)
         self._gated.clear()  # these runs have left, or will be missed
         self.gates.clear()
-        self._recall(self.rows.unshelved(), now)
+        for row in self.rows.unshelved():
+            self._recall([row], now)
+            yield 1
         self._load_due(now)
 
 
@@ -471,6 +486,12 @@ def longest_pause_s(header: Header, attempts: int) -> float:
     if attempts:
         return LONGEST_JOB_PAUSE_S
     return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
+
+
+def _is_as_accepted(call: Call, row: Row) -> bool:
+    """Return whether a call has only waited for an executor so far, and its row says so."""
+    is_untouched = call.state == QUEUED and call.events is None and not call.inputs
+    return is_untouched and row.state == states.WAITING and row.header == call.header.raw
 
 
 def _last_error(call: Call) -> str:

@@ -97,7 +97,7 @@ def test_the_key_of_a_refused_call_is_free_again(group: Group) -> None:
     assert group.call(key="k")
 
 
-@pytest.mark.parametrize("cancelled", ["0123456789abcdex-1", "0123456789abcdex", "k"])
+@pytest.mark.parametrize("cancelled", ["0123456789abcdex-1", "k"])
 def test_the_key_of_a_cancelled_call_is_free_at_once(group: Group, cancelled: str) -> None:
     group.call(id="0123456789abcdex-1", key="k")
     group.cancel("0123456789abcdex-2", RUNNING)

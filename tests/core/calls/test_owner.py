@@ -143,15 +143,6 @@ def test_a_call_is_cancelled_during_its_pause(group: Group) -> None:
     assert group.later(1.0) == [] and "cancelled" in group.error("1")
 
 
-def test_all_calls_of_a_program_are_cancelled_together(group: Group) -> None:
-    a, b = "a" * 16, "b" * 16
-    group.call()
-    group.submit(header(), f"{a}-1", f"{b}-1", f"{a}-2.1", f"{b}-2.1")
-    assert group.cancel(a)
-    assert [*group.answers] == [f"{a}-1", f"{a}-2.1"]
-    assert [call.id for call in group.dispatcher.waiting] == [f"{b}-1", f"{b}-2.1"]
-
-
 def test_all_open_calls_end_with_an_error_when_the_group_stops() -> None:
     group = Group(2)
     group.finish(*group.call(DIAMOND, "branches"))

@@ -11,6 +11,7 @@ from ray_sched.core.calls.blobs import BLOBS
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.rows import Commit
+from ray_sched.core.slices import finish
 from ray_sched.errors import RaySchedError
 from ray_sched.journal import journal_file
 from ray_sched.kvs.lattices import LWW
@@ -200,7 +201,7 @@ def test_pauses_grow_to_an_hour_and_outlive_the_machine(head: Head) -> None:
 def test_a_delayed_job_starts_at_its_time(head: Head, delay: dict[str, Any], failure: str) -> None:
     head.submit("b", "a", **delay)
     getattr(head, failure)()
-    assert "it is due in" in str(head.handler.why("a", head.now))
+    assert "it is due in" in str(finish(head.handler.why("a", head.now)))
     head.later(delay.get("delay_s", DAY) - 2)
     assert not head.running
     head.later(3)

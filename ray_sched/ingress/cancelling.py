@@ -1,0 +1,69 @@
+"""Cancels calls by their ids, and all calls of a program, in slices (see `core/slices.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ray_sched.core.calls.call import DONE, Call
+from ray_sched.core.calls.programs import detached, is_program, program_of
+from ray_sched.core.calls.table import CANCEL, FORGOTTEN
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.slices import LongWork, Work
+from ray_sched.wire.calls_pb2 import Cancellation
+
+
+class Cancelling:
+    """Each method's result says whether one of the calls was still waiting."""
+
+    def __init__(self, ledger: Ledger, work: LongWork) -> None:
+        self._ledger = ledger
+        self._owner = ledger.owner
+        self._work = work
+
+    def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[bool]:
+        """Cancel calls by their ids or keys, and the calls of programs. Raises KvsError."""
+        was_waiting = False
+        self._ledger.note_changes(self._work.now)
+        for name in names:
+            if is_program(name) and self._owner.find(name) is None:
+                was_waiting |= yield from self.of_program(name, scope)
+            else:
+                was_waiting |= self._owner.cancel(name, scope, self._work.now)
+                yield 1
+        return was_waiting
+
+    def of_program(self, program: str, scope: Cancellation.Scope) -> Work[bool]:
+        """Raises KvsError, but only for the id of a program's jobs."""
+        began_at = self._work.now
+        was_waiting = yield from self._in_table(program, scope, lambda call: True)
+        if program == detached(program):
+            was_waiting |= yield from self._shelved(program, scope)
+
+        def is_missed(call: Call) -> bool:
+            """Between the slices, functions have made calls, and jobs have come from the disk."""
+            return CANCEL not in call.marks and (call.header.depth > 0 or call.came_at <= began_at)
+
+        if self._work.now > began_at:
+            was_waiting |= yield from self._in_table(program, scope, is_missed)
+        return was_waiting
+
+    def _in_table(
+        self, program: str, scope: Cancellation.Scope, is_meant: Callable[[Call], bool]
+    ) -> Work[bool]:
+        """The latest call comes first. Otherwise later calls would take the executors of earlier ones, or
+        fail for lack of their results."""
+        was_waiting, calls = False, [*self._owner.table.calls.values()]
+        while calls:
+            call = calls.pop()
+            if call.state not in (DONE, FORGOTTEN) and program_of(call.id) == program and is_meant(call):
+                was_waiting |= self._owner.cancel(call.id, scope, self._work.now)
+            yield 1
+        return was_waiting
+
+    def _shelved(self, program: str, scope: Cancellation.Scope) -> Work[bool]:
+        was_waiting = False
+        for row in self._ledger.rows.shelved_of(program):
+            if self._ledger.recall_id(row.id, self._work.now) is not None:
+                was_waiting |= self._owner.cancel(row.id, scope, self._work.now)
+            yield 2
+        return was_waiting

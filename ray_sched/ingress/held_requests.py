@@ -1,0 +1,56 @@
+"""Tells clients that the Ingress still works on their requests, so that they do not time out.
+
+`client/transport/deadlines.py` is the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from ray_sched.ingress.request_ports import AnyReply, Peer
+from ray_sched.wire.codec import ACCEPTED, WORKING
+
+Handle = Callable[[bytes, Peer, float], "AnyReply | None"]
+USUAL_S: Final = 0.2
+"""A client hears nothing about a request that is answered within this time."""
+
+
+class HeldRequests:
+    """The requests whose replies wait for the disk, for long work, or for the end of a start."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[Any, bytes, bytes], float] = {}
+        """By socket, client and number."""
+
+    def following(self, handle: Handle) -> Handle:
+        """Return a handler that notes the requests to which `handle` replies later."""
+        since = self._since
+
+        def handle_and_note(body: bytes, peer: Peer, now: float) -> AnyReply | None:
+            socket, (client, number, *_), wants_reason = peer
+            if not wants_reason or len(number) != len(WORKING):  # such a client expects only the reply
+                return handle(body, peer, now)
+            key, is_held = (socket, client, number), False
+            since[key] = now
+            try:
+                reply = handle(body, peer, now)
+                is_held = reply is None
+                return reply
+            finally:
+                if not is_held:
+                    since.pop(key, None)
+
+        return handle_and_note
+
+    def on_reply(self, peer: Peer, body: bytes) -> None:
+        """A later reply is sent."""
+        socket, (client, number, *_), _ = peer
+        numbers, size = body if number == ACCEPTED else b"", len(ACCEPTED)
+        for each in [number, *(numbers[at : at + size] for at in range(0, len(numbers), size))]:
+            self._since.pop((socket, client, each), None)
+
+    def waiting_clients(self, now: float) -> list[Peer]:
+        """Return where to send a `WORKING` message."""
+        clients = {key[:2] for key, since in self._since.items() if now - since >= USUAL_S}
+        return [(socket, [client, WORKING, b""], False) for socket, client in clients]

@@ -1,0 +1,111 @@
+"""Writes the changes of the table of calls to the journal, and replaces old records by a snapshot.
+
+The snapshot of a large table is written in slices, to a second file. The journal grows meanwhile. Calls that
+have changed since their slice are written again, until the rest fits into one slice. Then the second file
+takes the journal's place. So the journal is complete at every moment.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
+from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
+from ray_sched.ingress.store_journal import StoreJournal
+from ray_sched.journal.record_file import SMALL_BYTES
+from ray_sched.observe.logs import fields
+
+log = logging.getLogger(__name__)
+
+SHRINK_BYTES: Final = 64 * SMALL_BYTES
+"""A larger journal is written anew when its table is empty."""
+
+
+class JournalWriter:
+    """`warn` gets a text and an error."""
+
+    def __init__(
+        self, journal: StoreJournal, table: CallTable, work: LongWork, warn: Callable[[str, object], None]
+    ) -> None:
+        self._journal = journal
+        self._table = table
+        self._work = work
+        self._warn = warn
+        self._debug = log.isEnabledFor(logging.DEBUG)
+        self._changed: dict[str, None] | None = None
+        """While a snapshot is written: the ids of the calls that it needs again."""
+        self._least_size = journal.size
+        """Of the journal, since its latest snapshot."""
+
+    def begin(self) -> Work[None]:
+        """Replace the records of an earlier process, when the table is restored."""
+        self._journal.snapshot = lambda: ([record] for record in self._table.snapshot())
+        self._table.records.clear()
+        yield from self._rewrite()
+
+    def save(self) -> None:
+        """Write the changes of the table, all or none."""
+        records, journal = self._table.records, self._journal
+        if not records and not journal.is_behind:
+            return
+        for event, ids, _, detail, _ in records if self._debug else ():
+            for id in ids if event in (SEND, HAND_OVER) else ():
+                executors = ",".join("{}:{}".format(*address) for address in detail[0])
+                log.debug("a call is placed", extra=fields(id=id, executors=executors))
+        if self._changed is not None:
+            self._changed.update({id: None for record in records for id in record[1]})
+        journal.may_grow = len(self._table.calls) > SLICE
+        self._write(journal.append, records)
+        records.clear()
+
+    def tick(self, now: float) -> None:
+        """Begin a snapshot if one is due."""
+        journal = self._journal
+        self._least_size = min(self._least_size, journal.size)
+        has_doubled = journal.size > 2 * self._least_size
+        is_oversized = journal.size > SHRINK_BYTES and not self._table.calls
+        is_due = has_doubled or is_oversized or (not journal.is_complete and int(now) % 10 == 0)
+        if is_due and self._changed is None:
+            self._work.start(self._rewrite(), now)
+
+    def _rewrite(self) -> Work[None]:
+        if self._table.records:
+            self.save()
+        if len(self._table.calls) <= SLICE:
+            self._write(self._journal.rewrite)
+        else:
+            try:
+                yield from self._rewrite_in_slices()
+            except OSError:  # there may be room without the second file
+                self._write(self._journal.rewrite)
+            finally:
+                self._changed = None
+        self._least_size = self._journal.size
+
+    def _rewrite_in_slices(self) -> Work[None]:
+        """Raises OSError."""
+        journal, ids, size = self._journal, [*self._table.calls], SLICE
+        journal.begin_next()
+        while len(ids) > size:
+            self._changed = {}
+            for some in in_slices(ids, size):
+                self._add_to_next(some)
+                yield SLICE
+                if self._table.records:
+                    self.save()
+                if not journal.has_next:  # it could not grow, and has taken a snapshot itself
+                    return
+            ids, size = [*self._changed], 2 * size  # larger slices catch up with any rate of changes
+        self._add_to_next(ids)
+        journal.use_next()
+
+    def _add_to_next(self, ids: Sequence[str]) -> None:
+        self._journal.add_to_next([*self._table.snapshot_of(ids)])
+
+    def _write(self, write: Callable[..., None], *records: Any) -> None:
+        try:
+            write(*records)
+        except OSError as error:
+            self._warn("open calls are lost if the scheduler ends now", error)

@@ -1,0 +1,51 @@
+"""Measures the stalls of the Ingress's loop, and keeps Python's cycle collector from causing long ones.
+
+A full collection looks at every call in the table, although calls form no cycles. So Python collects only
+young objects by itself. A full collection follows when the table is small, and once a day in any case.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+from typing import Final
+
+PRECISION_S: Final = 0.002
+"""Turns within this time count as one, because reading the processor's clock takes a system call."""
+THRESHOLDS: Final = 10_000, 0, 2**30
+"""A collection looks at the objects of two rounds at most, and Python never begins a full one."""
+SMALL_TABLE: Final = 5000
+LEAST_PAUSE_S: Final = 60.0
+LONGEST_PAUSE_S: Final = 86_400.0
+
+
+class TurnTimer:
+    """The processor time of the loop's thread: in all, and in its longest turn."""
+
+    def __init__(self) -> None:
+        self.total_s = self.longest_s = 0.0
+        self._next_at = 0.0
+
+    def between_turns(self, now: float) -> None:
+        if now >= self._next_at:
+            total_s = time.thread_time()
+            self.longest_s = max(self.longest_s, total_s - self.total_s)
+            self.total_s, self._next_at = total_s, now + PRECISION_S
+
+
+class Collector:
+    """It changes the collector of the whole process."""
+
+    def __init__(self, now: float) -> None:
+        gc.set_threshold(*THRESHOLDS)
+        self._collected_at = now
+
+    def tick(self, calls: int, now: float) -> None:
+        """Make the collections that are due. `calls` is the size of the table."""
+        if calls > SMALL_TABLE:  # Python counts no new objects while as many old ones are freed
+            gc.collect(1)
+        pause_s = LEAST_PAUSE_S if calls <= SMALL_TABLE else LONGEST_PAUSE_S
+        has_survivors = gc.get_count()[2] > 0
+        if has_survivors and now >= self._collected_at + pause_s:
+            self._collected_at = now
+            gc.collect()

@@ -1,0 +1,37 @@
+"""When the Ingress lets Python look at all its objects."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Iterator
+
+import pytest
+
+from ray_sched.ingress.stalls import LEAST_PAUSE_S, LONGEST_PAUSE_S, SMALL_TABLE, Collector
+
+
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+@pytest.fixture
+def collector() -> Iterator[Collector]:
+    before = gc.get_threshold()
+    yield Collector(0.0)
+    gc.set_threshold(*before)
+
+
+@pytest.mark.parametrize(("calls", "due_s"), [(0, LEAST_PAUSE_S), (SMALL_TABLE + 1, LONGEST_PAUSE_S)])
+def test_old_garbage_is_collected_later_if_the_table_is_large(
+    collector: Collector, calls: int, due_s: float
+) -> None:
+    cycle = Cycle()
+    reference = weakref.ref(cycle)
+    collector.tick(SMALL_TABLE + 1, 1.0)
+    del cycle
+    collector.tick(calls, due_s - 1)
+    assert reference() is not None
+    collector.tick(calls, due_s)
+    assert reference() is None
