@@ -19,7 +19,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.jobs import rows
-from ray_sched.core.jobs.clock_steps import ClockSteps
+from ray_sched.core.jobs.clock_steps import ClockSteps, Deadline, deadlines
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.placement.executor import Address
@@ -180,6 +180,7 @@ class JobHandler:
             self.ledger.tick(now)
             if not self._owner.is_draining:
                 self.schedules.tick(now)
+                self._clock_steps.tick(now)
             self._read_figures()
             if not self._is_expiring and file.has_expired(unix_s):
                 self._expire(now)
@@ -192,8 +193,15 @@ class JobHandler:
 
     def on_clock_step(self, now: float) -> None:
         """The clock has made a step, or may have before this process began."""
+        unix_s = self.ledger.unix_s(now)
+
+        def on_found(found: Future[list[Deadline]], now: float) -> None:
+            if not self._has_failed(found):
+                self._clock_steps.deadlines = found.result()
+
         self.schedules.on_step(now)
         self._clock_steps.on_step(now)
+        self._lists.run(lambda: deadlines(self.file.ahead_of(unix_s), unix_s, now), on_found, now)
         self.due_at = -math.inf
 
     def _expire(self, now: float) -> None:

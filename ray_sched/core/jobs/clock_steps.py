@@ -2,17 +2,52 @@
 
 - A job with the option `at` follows the clock.
 - For rows, a step forwards is time that has passed, as when the machine has slept.
+- After a step backwards, a row may be *misdated*: its pause or its lifetime ends later than it would if it
+  began now. Such a row gets a deadline on the monotonic clock, which is that whole time from now on. The row
+  does not change, because the clock may be wrong now, and return.
 """
 
 from __future__ import annotations
 
-from ray_sched.core.calls.call import HELD, PAUSE
+import heapq
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from ray_sched.core.calls.call import HELD, PAUSE, header_of
+from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.clock import STEP_S
-from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.jobs.ledger import LOADED_AT_ONCE, RECALLED_S, Ledger, longest_pause_s
+from ray_sched.core.jobs.rows import Row
+
+
+class Deadline(NamedTuple):
+    """Of a misdated row. It holds while the row has these times."""
+
+    at: float
+    id: str
+    due_at: float
+    ended_at: float
+
+
+def deadlines(rows: Iterable[Row], unix_s: float, now: float) -> list[Deadline]:
+    """Return a heap for the misdated ones among rows that are shelved or have ended."""
+    found = []
+    for row in rows:
+        if row.ended_at:
+            whole_s = max(row.expires_at - row.ended_at, REMEMBERED_S if row.key_scope else 0.0)
+            ahead_s = row.ended_at - unix_s
+        else:
+            whole_s = longest_pause_s(header_of(row.header), row.attempts)
+            ahead_s = row.due_at - unix_s - whole_s
+        if ahead_s > STEP_S:
+            found.append(Deadline(now + whole_s, row.id, row.due_at, row.ended_at))
+    return sorted(found)
 
 
 class ClockSteps:
     def __init__(self, ledger: Ledger) -> None:
+        self.deadlines: list[Deadline] = []
+        """A heap. It is replaced after each step."""
         self._ledger = ledger
         self._owner = ledger.owner
 
@@ -26,3 +61,25 @@ class ClockSteps:
                 due = max(call.came_at + options.delay_s, options.at_unix_s - ledger.unix_s(0.0))
                 if abs(due - call.detail[1]) > STEP_S:
                     self._owner.pause(call, due, now)
+
+    def tick(self, now: float) -> None:
+        """Let the jobs go on whose deadlines have come, and remove the rows of those that have ended."""
+        due: dict[str, Deadline] = {}
+        while self.deadlines and self.deadlines[0].at <= now and len(due) < LOADED_AT_ONCE:
+            deadline = heapq.heappop(self.deadlines)
+            due[deadline.id] = deadline
+        for row in self._ledger.rows.by_ids([*due]):
+            deadline = due[row.id]
+            if (row.due_at, row.ended_at) != (deadline.due_at, deadline.ended_at):
+                continue
+            if not row.ended_at:
+                self._resume(row.id, now)
+            elif row.id in self._owner.table.calls:  # it may be accepted anew
+                heapq.heappush(self.deadlines, deadline._replace(at=now + RECALLED_S))
+            else:
+                self._ledger.changes.removed.add(row.id)
+
+    def _resume(self, id: str, now: float) -> None:
+        call = self._ledger.recall_id(id, now)
+        if call is not None and self._owner.is_far(call):
+            self._owner.pause(call, now, now)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.core.calls.attempts import LONGEST_JOB_PAUSE_S
 from ray_sched.core.clock import SETTLE_S
+from ray_sched.core.placement.rules import Start
+from ray_sched.wire import jobs_pb2
 from tests.core.jobs.head import DAY, HOUR, START, Head
 from tests.core.jobs.test_schedules import listed, schedule
 
@@ -67,6 +70,32 @@ def test_a_time_that_comes_again_does_not_run_again(head: Head) -> None:
 
 
 @both_ways
+def test_a_delay_that_began_while_the_clock_was_ahead_ends(head: Head, how: str) -> None:
+    step(head, YEAR)
+    head.submit("shelved", delay_s=HOUR)
+    head.submit("in memory", delay_s=50)
+    step(head, -YEAR, how)
+    head.later(50)
+    assert head.finish_all() == ["in memory"]
+    head.later(HOUR - 60)
+    assert not head.running
+    head.later(10)
+    assert head.finish_all() == ["shelved"]
+
+
+def test_a_pause_that_began_while_the_clock_was_ahead_ends(head: Head) -> None:
+    head.submit("a", retries=20)
+    step(head, YEAR)
+    head.fail()
+    while head.calls:  # until it is shelved
+        head.later(60)
+        head.fail()
+    step(head, -YEAR)
+    head.later(LONGEST_JOB_PAUSE_S)
+    assert head.running == ["a"]
+
+
+@both_ways
 def test_a_clock_that_was_behind_lets_nothing_end_early(head: Head, how: str) -> None:
     head.submit("failed")
     head.fail()
@@ -90,3 +119,29 @@ def test_a_job_with_a_time_follows_the_clock(head: Head, seconds: float) -> None
     assert not head.running
     head.later(1)
     assert {*head.finish_all()} == {"shelved", "in memory"}
+
+
+@both_ways
+def test_what_has_ended_while_the_clock_was_ahead_expires(head: Head, how: str) -> None:
+    step(head, YEAR)
+    head.submit("first", key="k")
+    head.finish()
+    step(head, -YEAR, how)
+    head.later(HOUR - 120)
+    assert head.submit("second", key="k") == "first"
+    head.later(130)
+    assert head.submit("third", key="k") == "third"
+    head.later(DAY - HOUR)
+    assert [*head.jobs()] == ["third"]
+
+
+def test_starts_from_the_future_do_not_use_up_a_rate_at_each_restart(head: Head) -> None:
+    head.ask(head.handler.jobs.on_limit, jobs_pb2.SetLimit(name="mail", rate=1, window_s=HOUR))
+    step(head, YEAR)
+    head.submit("a", limit="mail")
+    head.finish()
+    step(head, -YEAR)
+    head.later(HOUR)
+    head.submit("b", limit="mail")
+    head.finish()
+    assert head.files.jobs.starts() == [Start("mail", "b/0", pytest.approx(head.unix_s, abs=1))]
