@@ -34,7 +34,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
-from ray_sched.wire.codec import is_too_long, parse
+from ray_sched.wire.codec import parse
 
 log = logging.getLogger(__name__)
 
@@ -85,11 +85,6 @@ class CatalogStore:
         name."""
         if not function.name:
             raise BadMessageError("a function needs a name")
-        if is_too_long(function.name, self._max_name_bytes):
-            raise BadMessageError(
-                f"the name of a function, {function.name[:30]!r}..., is too long: the limit is "
-                f"{self._max_name_bytes} bytes"
-            )
         key = FUNCTIONS + function.name
         if key == FUNCTION_INDEX:
             raise BadMessageError(f"{function.name!r} is the name of the index: choose another name")

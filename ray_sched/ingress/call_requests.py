@@ -34,6 +34,7 @@ from ray_sched.wire.codec import (
     Reply,
     accepted,
     check_names,
+    check_texts,
     code_of,
     parse,
     refusal,
@@ -246,6 +247,7 @@ class CallRequests:
 
     def on_continuation(self, body: bytes, now: float) -> None:
         continuation = parse(cb.Continuation, body)
+        check_texts(continuation, self._max_name_bytes)
         self._check_continuations(continuation)
         self._counts["continuations"] += 1
         self._owner.continue_dag(continuation, now)
@@ -294,8 +296,8 @@ class CallRequests:
                 raise BadMessageError("a call has to name its function")
             if header.is_step or (header.is_continued and not header.is_dag):
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
-            check_names(self._max_name_bytes, header.name, fields.result_key, fields.client_id)
-            check_names(self._max_name_bytes, header.limit, header.lock)
+            if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
+                check_texts(fields, self._max_name_bytes)
             _check_delay(fields.options)
             if header.caller:
                 self._check_caller(header.caller, header.reply_to)
@@ -310,11 +312,9 @@ class CallRequests:
         check_response_address(reply_to)
 
     def _check_continuations(self, continuation: cb.Continuation) -> None:
-        """Their port has no replies, so they are checked with the first call."""
+        """Their port has no replies, so their addresses are checked with the first call."""
         while continuation.ByteSize():
             call = continuation.call
-            names = continuation.name, continuation.id, call.name, call.id, call.output_key, call.client_id
-            check_names(self._max_name_bytes, *names)
             if address := call.reply_to or call.response_address:
                 check_response_address(address)
             continuation = call.continuation

@@ -58,6 +58,7 @@ from ray_sched.wire import internal_pb2, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.readiness import Readiness, Socket
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
 
@@ -296,7 +297,7 @@ class IngressLoop:
 
     def _limit(self, port: int) -> Limit:
         if port == ports.STATUS:  # it has the results of our executors
-            return Limit(ports.MAX_VALUE_BYTES)
+            return Limit(MAX_VALUE_BYTES)
         if port in SMALL:
             return Limit(self._config.constants.max_control_bytes)
         return Limit(self._config.scheduler.max_message_bytes, "scheduler.max_message_bytes")

@@ -34,11 +34,11 @@ from ray_sched.wire.ports import (
     KVS_CLIENT_ADDRESS,
     KVS_CLIENT_OFFSETS,
     KVS_CLIENT_RESPONSE,
-    MAX_VALUE_BYTES,
     MGMT_PORTS,
 )
 from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import Channels, bind_pull, is_taken, new_context, receive_batch
 
 logger = logging.getLogger(__name__)

@@ -33,8 +33,9 @@ from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
 from ray_sched.wire.readiness import Readiness, Waker, has_message
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
 
 logger = logging.getLogger(__name__)

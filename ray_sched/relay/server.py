@@ -26,7 +26,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import ports
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.ports import CLIENTS, FROM_EXECUTORS, FROM_GROUP, MAX_VALUE_BYTES
+from ray_sched.wire.ports import CLIENTS, FROM_EXECUTORS, FROM_GROUP
 from ray_sched.wire.readiness import Readiness, Socket, Waker
 from ray_sched.wire.relay_protocol import (
     FROM_ROUTING,
@@ -41,6 +41,7 @@ from ray_sched.wire.relay_protocol import (
     Message,
     RelaySession,
 )
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import (
     ADDRESS,
     DONTWAIT,

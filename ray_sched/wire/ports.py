@@ -43,9 +43,6 @@ FROM_EXECUTORS: Final = "from-executors"
 FROM_GROUP: Final = "from-group"
 FROM_ALL: Final = "from-all"
 
-MAX_VALUE_BYTES: Final = 1 << 29
-"""The largest message with a result or a stored value. ZeroMQ closes the connection of who sends more."""
-
 
 class Port(NamedTuple):
     """A port of the scheduler, or of an executor in the layout `classic`."""

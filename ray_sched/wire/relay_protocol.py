@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.errors import BadMessageError
-from ray_sched.wire.ports import MAX_VALUE_BYTES
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 HELLO: Final = b"hello"
 WELCOME: Final = b"welcome"

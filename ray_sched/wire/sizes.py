@@ -17,5 +17,7 @@ MAX_CONTROL_BYTES: Final = 1 << 22
 """A message that is not a call, a function, a DAG or a result."""
 MAX_MESSAGE_BYTES: Final = 1 << 28
 """A call, a function or a DAG, unless `scheduler.max_message_bytes` is set."""
+MAX_VALUE_BYTES: Final = 1 << 29
+"""The largest message with a result or a stored value. ZeroMQ closes the connection of who sends more."""
 MAX_HTTP_HEAD_BYTES: Final = 1 << 18
 """Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""

@@ -67,7 +67,7 @@ def test_causal_functions_begin_with_version_one_and_replace_each_other(kvs: Kvs
         assert kvs.get("funcs/f") == SingleCausal({"base": version}, frozenset([body]))
 
 
-@pytest.mark.parametrize("name", ["", "index-allfuncs", "n" * 1025])
+@pytest.mark.parametrize("name", ["", "index-allfuncs"])
 def test_a_bad_name_for_a_function_is_refused(store: CatalogStore, name: str) -> None:
     with pytest.raises(BadMessageError):
         store.store_function(cb.Function(name=name))

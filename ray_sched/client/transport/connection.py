@@ -34,8 +34,9 @@ from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket,
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, MAX_VALUE_BYTES, tcp
+from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import new_context
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.ports import MAX_VALUE_BYTES
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 T = TypeVar("T")
 UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType))

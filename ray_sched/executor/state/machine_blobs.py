@@ -26,7 +26,8 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.ports import MAX_VALUE_BYTES, blob_port
+from ray_sched.wire.ports import blob_port
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 logger = logging.getLogger(__name__)
 
