@@ -8,7 +8,7 @@ from ray_sched.core.calls.call import DONE, Call
 from ray_sched.core.calls.programs import detached, is_program, program_of
 from ray_sched.core.calls.table import CANCEL, FORGOTTEN
 from ray_sched.core.jobs.ledger import Ledger
-from ray_sched.core.slices import LongWork, Work
+from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.wire.calls_pb2 import Cancellation
 
 
@@ -61,9 +61,11 @@ class Cancelling:
         return was_waiting
 
     def _shelved(self, program: str, scope: Cancellation.Scope) -> Work[bool]:
-        was_waiting = False
-        for row in self._ledger.rows.shelved_of(program):
-            if self._ledger.recall_id(row.id, self._work.now) is not None:
-                was_waiting |= self._owner.cancel(row.id, scope, self._work.now)
-            yield 2
+        was_waiting, last = False, ""
+        while ids := self._ledger.rows.shelved_of(program, last, SLICE):
+            for id in ids:
+                if self._ledger.recall_id(id, self._work.now) is not None:
+                    was_waiting |= self._owner.cancel(id, scope, self._work.now)
+                yield 2
+            last = ids[-1]
         return was_waiting

@@ -61,6 +61,8 @@ log = logging.getLogger(__name__)
 MAX_DEFERRED: Final = 100_000
 BYTES_PER_CALL: Final = 50
 """To estimate how many calls a request has."""
+READING_COST: Final = 5
+"""Reading a record of the journal takes about as long as restoring so many calls."""
 T = TypeVar("T")
 
 
@@ -457,6 +459,7 @@ class CallHandler:
         owner = self.owner
         try:
             for records in self._files.journal.records():
+                yield READING_COST
                 for record in records:
                     owner.table.restore([record])
                     yield len(record[1])
@@ -468,8 +471,10 @@ class CallHandler:
         yield from owner.restore(now)
         yield from self._ledger.restore(now)
         owner.restore_rules(starts, now)
+        yield len(owner.table.calls)
         self.jobs.schedules.restore()
         self.jobs.on_clock_step(self.work.now)
+        yield len(owner.table.calls)
         yield from self._journal.begin()
         for path in self._files.earlier.values():
             path.unlink(missing_ok=True)

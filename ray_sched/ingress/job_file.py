@@ -184,12 +184,16 @@ class JobFile:
         condition = "key = ? AND key_scope != '' AND key_scope = coalesce(?, key_scope)"
         return next(iter(self._rows(f"WHERE {condition} ORDER BY number DESC LIMIT 1", key, scope)), None)
 
-    def unshelved(self) -> list[Row]:
-        return self._rows(
+    def unshelved(self) -> Iterator[Row]:
+        """The rows are read one by one, with the connection for lists: none is made during a start."""
+        sql = (
+            f"SELECT {_COLUMNS} FROM jobs "
             "WHERE number IN (SELECT number FROM jobs WHERE state = 'running' UNION ALL "
             "SELECT number FROM jobs INDEXED BY jobs_by_time WHERE state = 'waiting' AND is_shelved = 0) "
             "ORDER BY number"
         )
+        with self._as_kvs_error():
+            yield from map(Row._make, self._lister.execute(sql))
 
     def shelved(self, until: float, most: int) -> list[Row]:
         return self._rows(
@@ -199,8 +203,10 @@ class JobFile:
             most,
         )
 
-    def shelved_of(self, program: str) -> list[Row]:
-        return self._rows("WHERE state = 'waiting' AND is_shelved AND program = ?", program)
+    def shelved_of(self, program: str, after: str, most: int) -> list[str]:
+        # The ids of a program begin with its own and "-", and "." is the next character.
+        sql = "SELECT id FROM jobs WHERE id > ? AND id < ? AND +state = 'waiting' AND is_shelved ORDER BY id"
+        return [id for (id,) in self._read(f"{sql} LIMIT ?", after or f"{program}-", f"{program}.", most)]
 
     def schedules(self) -> list[ScheduleRow]:
         return [*map(ScheduleRow._make, self._read("SELECT * FROM schedules"))]

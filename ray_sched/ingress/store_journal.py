@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +39,18 @@ class StoreJournal(Journal):
         return self._has_begun and self._written is not self._jobs.stamps
 
     def records(self) -> Iterable[Any]:
-        """Return the records that belong to the store. Call `rewrite` next. Raises OSError."""
-        stamps, records = _split(super().records())
+        """Yield the records that belong to the store. Call `rewrite` next. Raises OSError.
+
+        The stamp that decides is at the end of the file. Empty records are yielded while that is read, so
+        that the caller can pause.
+        """
+        records = yield from self._own_records()
+        records.reverse()
+        while records:
+            yield records.pop()
+
+    def _own_records(self) -> Generator[list[Any], None, list[Any]]:
+        stamps, records = yield from _split(super().records())
         if records and self._is_own(stamps):
             return records
         own = self._path_for(self._jobs.stamps[0])
@@ -50,12 +60,12 @@ class StoreJournal(Journal):
                 self.path.replace(self._path_for(stamps[-1]))
                 self._open_again()
         with contextlib.suppress(FileNotFoundError):
-            stamps, records = _split(records_in(own.read_bytes()))
+            stamps, records = yield from _split(records_in(own.read_bytes()))
             if self._is_own(stamps):
                 own.replace(self.path)
                 self._open_again()
                 return records
-        return ()
+        return []
 
     def _is_own(self, stamps: list[Stamp]) -> bool:
         found = self._jobs.stamps[0]
@@ -89,7 +99,7 @@ class StoreJournal(Journal):
         return tuple(map(tuple, self._written))
 
 
-def _split(all_records: Iterable[Any]) -> tuple[list[Stamp], list[Any]]:
+def _split(all_records: Iterable[Any]) -> Generator[list[Any], None, tuple[list[Stamp], list[Any]]]:
     """Return the latest stamps, and the other records."""
     stamps, records = (), []
     for record in all_records:
@@ -97,4 +107,5 @@ def _split(all_records: Iterable[Any]) -> tuple[list[Stamp], list[Any]]:
             stamps = record
         else:
             records.append(record)
+            yield []
     return [*map(Stamp._make, stamps)], records

@@ -97,7 +97,8 @@ class Rows(Protocol):
     def shelved(self, until: float, most: int) -> list[Row]:
         """Return the first of the shelved rows that are due by a time."""
 
-    def shelved_of(self, program: str) -> list[Row]: ...
+    def shelved_of(self, program: str, after: str, most: int) -> list[str]:
+        """Return the first ids of a program's shelved rows that follow an id."""
 
     def schedules(self) -> list[ScheduleRow]: ...
 
