@@ -197,7 +197,7 @@ class CallHandler:
             self.executors.flush(now)
             return
         owner.release_due(now)
-        self._has_more = self._dispatcher.send_waiting(now)
+        self._has_more = not owner.is_turning_away and self._dispatcher.send_waiting(now)
         if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
             self._ledger.note_changes(now)
         owner.blobs.flush()
@@ -294,12 +294,15 @@ class CallHandler:
 
     def drain(self, now: float) -> int:
         """As `CallOwner.drain`."""
-        self._finish_restoring(now)
+        while self._is_restoring:
+            self.work.go_on(now)
+        self.work.start(self.owner.begin_drain(now), now)
         return self.owner.drain(now)
 
     def stop(self, now: float) -> None:
         """As `CallOwner.stop`."""
-        self._finish_restoring(now)
+        while self._is_restoring or self.owner.is_turning_away:
+            self.work.go_on(now)
         self.jobs.take_back(now)
         self.owner.stop(now)
         self.flush(now)
@@ -482,10 +485,6 @@ class CallHandler:
             owner.sessions.on_alive(address, self.work.now)
         self._is_restoring = False
         self.executors.on_restored(self.work.now)
-
-    def _finish_restoring(self, now: float) -> None:
-        while self._is_restoring:
-            self.work.go_on(now)
 
     # --- reports ---
 

@@ -10,13 +10,14 @@ import pytest
 
 from ray_sched.core.calls.call import QUEUED
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.core.slices import SLICE, Work
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.handler import CallHandler
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.checks import check_calls
-from tests.core.group import header
+from tests.core.group import header, value
 from tests.core.jobs.head import DAY, PROGRAM, Head
 from tests.core.work import steps_of
 from tests.ingress.handlers import PEER
@@ -174,6 +175,37 @@ def test_the_rows_of_delayed_jobs_get_the_result_of_their_input(heads: Heads) ->
     head.later(0.5)
     rows = head.files.jobs.by_ids(ids(PROGRAM, 2 * SLICE + 1))
     assert all(cb.Arguments.FromString(row.inputs).inputs["first"] for row in rows)
+
+
+def test_calls_get_a_larger_limit_in_slices(heads: Heads) -> None:
+    def steps_for(number: int) -> int:
+        head = heads()
+        head.owner.rules.set_limit("api", LimitSettings(1, 0, 0.0))
+        add_calls(head, number, limit="api")
+        steps = longest_turn(head, lambda: head.owner.rules.set_limit("api", LimitSettings(number, 0, 0.0)))
+        assert [call.id for call in head.owner.dispatcher.waiting] == ids(OTHER, number)
+        return steps
+
+    check_no_growth(steps_for)
+
+
+def test_a_stopping_group_turns_calls_away_in_slices_and_starts_none(heads: Heads) -> None:
+    def steps_for(number: int) -> int:
+        head = heads()
+        add_calls(head, number)
+        assert head.node
+        head.node.outcomes.succeed(head.node.open[0], value(None))
+
+        def drain() -> None:
+            assert head.node and head.handler.drain(head.now) > 0
+            for status in head.node.statuses(head.now):  # the executor has room from now on
+                head.handler.executors.on_status(status.SerializeToString(), head.now)
+
+        steps = longest_turn(head, drain)
+        assert len(head.answers) == number and len(head.runs) == 1 and head.handler.drain(head.now) == 0
+        return steps
+
+    check_no_growth(steps_for)
 
 
 def begin_restart(head: Head, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.placement.rules import Start
-from ray_sched.core.slices import SLICE, Work, in_slices
+from ray_sched.core.slices import SLICE, Work, finish, in_slices
 from ray_sched.errors import (
     BadMessageError,
     NoResourcesError,
@@ -73,6 +73,9 @@ _header_of: Final = attrgetter("header")
 
 
 class CallOwner(Attempts):
+    is_turning_away = False
+    """True between the slices of `begin_drain`. No call may be sent then."""
+
     def new_id(self) -> str:
         """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
         random numbers repeat after a restart."""
@@ -147,7 +150,8 @@ class CallOwner(Attempts):
                 self.table.transition(some, FORGET, now)
                 self.results.keys.remove(some[0])
                 refusals += [(call.id, error) for call in some]
-        self.dispatcher.send_waiting(now)
+        if not self.is_turning_away:
+            self.dispatcher.send_waiting(now)
         return refusals
 
     def _submit_with_inputs(
@@ -405,8 +409,8 @@ class CallOwner(Attempts):
     # --- time ---
 
     def release_due(self, now: float) -> None:
-        """Go on with a slice of the HELD calls whose time has come, or that have their inputs, and with those
-        that get their locks and limits."""
+        """Go on with a slice of the HELD calls whose time has come, or that have their inputs, locks and
+        limits."""
         inputs, blobs = self.inputs, self.blobs
         for _ in range(SLICE):
             if not inputs.due and not blobs.settled:
@@ -443,13 +447,22 @@ class CallOwner(Attempts):
             self.on_unsendable(call, error, now)
         self.results.expire(now)
 
+    def begin_drain(self, now: float) -> Work[None]:
+        """Start no further calls, except for those that running ones need."""
+        if self.is_draining:
+            return
+        self.is_draining = self.is_turning_away = True
+        for call in [*self.table.calls.values()]:
+            if self.state_of(call) in (QUEUED, HELD) and not self._may_start(call.header):
+                self._turn_away(call, now)
+            yield 1
+        self.is_turning_away = False
+
     def drain(self, now: float) -> int:
-        """Start no further calls, except for those that running ones need. Returns how many still run."""
-        if not self.is_draining:
-            self.is_draining = True
-            for call in [*self.table.calls.values()]:
-                if self.state_of(call) in (QUEUED, HELD) and not self._may_start(call.header):
-                    self._turn_away(call, now)
+        """As `begin_drain`, unless that was called. Returns how many calls still run."""
+        finish(self.begin_drain(now))
+        if self.is_turning_away:  # the calls that are going to leave the queue count, too
+            return max(1, self.dispatcher.waiting.count)
         sent = (call for session in self.sessions.by_address.values() for call in session.calls.values())
         calls = itertools.chain(sent, self.dispatcher.waiting)
         return len({self.whole(call) for call in calls})

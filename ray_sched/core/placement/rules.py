@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, RULES, SENT, STEPS, Call, CallerId
 from ray_sched.core.calls.table import HOLD, REMAKE, RETRY, CallTable
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.slices import SLICE
 from ray_sched.core.sorted_items import SortedItems
 from ray_sched.errors import BadMessageError, NoSuchLimitError
 
@@ -240,18 +241,25 @@ class Rules:
             self._deepen(call, depth, now)
 
     def grant(self, now: float) -> Iterator[Call]:
-        """Yield the calls that take their locks and limits. The caller releases each one at once."""
+        """Yield a slice of the calls that take their locks and limits. The caller releases each at once."""
         while self._timers and self._timers[0][0] <= now:
             limit = heapq.heappop(self._timers)[2]
             self._due_limits[limit], limit.wakes_at = None, math.inf
-        while self._due_locks or self._due_limits:
-            names, self._due_locks = self._due_locks, {}
-            for name in names:
+        left = SLICE
+        while left and (self._due_locks or self._due_limits):
+            for name in [*itertools.islice(self._due_locks, left)]:
+                del self._due_locks[name]
+                left -= 1
                 if (call := self._next_of(name, now)) is not None:
                     yield self._take(call)
-            limits, self._due_limits = self._due_limits, {}
-            for limit in limits:
-                yield from self._fill(limit, now)
+            for limit in [*self._due_limits] if left else ():
+                del self._due_limits[limit]
+                for call in itertools.islice(self._fill(limit, now), left):
+                    left -= 1
+                    yield call
+                if not left:
+                    self._due_limits[limit] = None
+                    break
 
     def _next_of(self, name: str, now: float) -> Call | None:
         """Return a lock's next call, unless it has to wait for its limit, too."""
