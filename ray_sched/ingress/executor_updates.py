@@ -151,7 +151,7 @@ class ExecutorUpdates:
             check_executor_address(ip, tid)
             if (known := len(self._table.executors)) >= self._config.constants.max_executors:
                 raise NoResourcesError(f"{known} executors are known, which is the limit")
-        if message.kind and message.kind not in self._config.kinds:
+        if message.kind and message.kind not in self._config.kinds and not kinds.is_release(message.kind):
             raise BadMessageError(kinds.unknown(message.kind, self._config.kinds))
         if len(listed) > MAX_FUNCTIONS:
             raise BadMessageError(f"a status that names {len(listed)} functions")

@@ -40,6 +40,7 @@ METHODS: Final = {
     ports.LIST: "request_list",
     ports.DAG_CREATE: "request_dag",
     ports.DAG_DELETE: "request_delete",
+    ports.FUNCTION_CALL: "request_apps",
 }
 """The Scheduler's method for the requests of each port."""
 

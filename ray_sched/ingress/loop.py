@@ -232,6 +232,7 @@ class IngressLoop:
             message_types.USES: when_synced(jobs.on_uses),
             message_types.LOCATE: when_synced(requests.on_locate),
             message_types.RELEASE: when_synced(requests.on_release),
+            message_types.APPS: forward,
         }
         typed = {name: self._held.following(handle) for name, handle in typed.items()}
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted

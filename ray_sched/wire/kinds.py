@@ -1,4 +1,5 @@
-"""The kinds of executors in messages. Original programs know two; the settings may add others."""
+"""The kinds of executors in messages. Original programs know two. The settings may add others, and each
+release of an app is one."""
 
 from __future__ import annotations
 
@@ -11,6 +12,16 @@ from ray_sched.wire import internal_pb2
 CPU: Final = "cpu"
 GPU: Final = "gpu"
 BUILT_IN: Final = (CPU, GPU)
+_RELEASE_MARK: Final = "@"
+"""The settings allow it in no name of a kind."""
+
+
+def of_release(app: str, number: int) -> str:
+    return f"{app}{_RELEASE_MARK}{number}"
+
+
+def is_release(kind: str) -> bool:
+    return _RELEASE_MARK in kind
 
 
 def of_function(function: cb.Dag.FunctionReference) -> str:

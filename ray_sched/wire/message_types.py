@@ -19,6 +19,7 @@ SET_LIMIT: Final = b"ray_sched:set-limit"
 USES: Final = b"ray_sched:uses"
 LOCATE: Final = b"ray_sched:locate"
 RELEASE: Final = b"ray_sched:release"
+APPS: Final = b"ray_sched:apps"
 
 # The same, and messages to an executor's port for calls.
 CANCELLATION: Final = b"ray_sched:cancellation"

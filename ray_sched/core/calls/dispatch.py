@@ -24,6 +24,7 @@ from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
+from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
@@ -37,7 +38,7 @@ from ray_sched.core.placement.original_executors import (
     pick_holders,
 )
 from ray_sched.core.placement.references import may_refer, references_of
-from ray_sched.core.placement.reserve import Reserve
+from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import Policy, Request, Rng
 from ray_sched.core.stats.arrivals import Arrivals
@@ -105,7 +106,7 @@ class Dispatcher:
             executors, self.traits, self._may_come, self.functions.has_settings
         )
         self._known_kinds = tuple(config.kinds)
-        self._reserves = {kind: Reserve(executors, kind) for kind in self._known_kinds}
+        self._reserves = Reserves(executors)
         self._refuses_when_overloaded = config.policy.overload == "refuse"
         self._no_executor_since: dict[CallQueue, float] = {}
 
@@ -155,8 +156,8 @@ class Dispatcher:
             queue, run_us = self.waiting.lanes[plan.kinds[0]].ours, self._work_us(plan.names)
         else:
             queue, run_us = self._queue_of_function(call, is_new, now), self._executors.usual_us(header.name)
-        if not header.depth and (reserve := self._reserves.get(queue.kind)) is not None:
-            reserve.note(call.turn, run_us, now)
+        if not header.depth:
+            self._reserves[queue.kind].note(call.turn, run_us, now)
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         self.waiting.add(queue, calls, first)
@@ -179,7 +180,7 @@ class Dispatcher:
     def _queue_of_function(self, call: Call, is_new: bool, now: float) -> CallQueue:
         header = call.header
         kind = self._kind_of(header)
-        if kind not in self._known_kinds:
+        if kind not in self._known_kinds and not self.functions.replicas.is_deployed(header.name):
             raise BadMessageError(kinds.unknown(kind, self._known_kinds))
         queue: CallQueue | None = self.functions.queue_for(call, kind, now)
         if queue is None:
@@ -194,6 +195,8 @@ class Dispatcher:
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
+        for kind in switching.forget_ended(self.waiting, self._executors, self.functions.replicas.kinds):
+            self._reserves.pop(kind, None)
         for reserve in self._reserves.values():
             reserve.age(now)
         yield from self.functions.take_hopeless()
@@ -222,7 +225,8 @@ class Dispatcher:
                 )
 
     def _kind_of(self, header: Header) -> str:
-        return header.kind or self.functions.replicas.kinds.get(header.name, kinds.CPU)
+        of_function = self.functions.replicas.kinds.get(header.name, kinds.CPU)
+        return header.kind if header.kind and not kinds.is_release(of_function) else of_function
 
     def _plan(self, name: str) -> Plan:
         plan = self.plans.get(name)
@@ -266,6 +270,8 @@ class Dispatcher:
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
         executors, waiting = self._executors, self.waiting
+        if self.functions.replicas.has_other_kinds:
+            self._follow_releases(now)
         executors.look_ahead(now, waiting.count)
         for _ in range(MAX_RUNS_AT_ONCE):
             found: tuple[CallQueue, Call, Executor | None] | None
@@ -285,6 +291,14 @@ class Dispatcher:
                 waiting.remove(call)
                 self._owner.on_unsendable(call, error, now)
         return True
+
+    def _follow_releases(self, now: float) -> None:
+        self.functions.replicas.has_other_kinds = False
+        for call in switching.take_misplaced(self.waiting, self.functions.replicas.kinds):
+            try:
+                self.place([call], now, again=True)
+            except RaySchedError as error:
+                self._owner.on_unsendable(call, error, now)
 
     def _next_with_room(self) -> tuple[CallQueue, Call, Executor | None] | None:
         """Return the call whose turn it is with its queue, and the executor if there is no choice."""
@@ -386,8 +400,8 @@ class Dispatcher:
         return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
 
     def _reserved_for(self, call: Call, kind: str, run_us: int, now: float) -> Executor | None:
-        reserve = self._reserves.get(kind)
-        if reserve is None or call.header.depth or not reserve.is_light(call.turn, run_us):
+        reserve = self._reserves[kind]
+        if call.header.depth or not reserve.is_light(call.turn, run_us):
             return None
         reserve.note(call.turn, run_us, now)
         return reserve.executor if reserve.has_room else None

@@ -76,8 +76,9 @@ class FunctionQueues:
         """How often other calls were sent since one of these."""
 
     def has_settings(self, function: str) -> bool:
+        """Return whether a function has batches or `setup`, or is deployed."""
         settings = self.replicas.settings_of(function)
-        return bool(settings.batch_size or settings.replicas)
+        return bool(settings.batch_size or settings.replicas) or self.replicas.is_deployed(function)
 
     def needs_steps(self, functions: Iterable[str]) -> bool:
         """Return whether a chain has a function with its own queue, so that no executor can run all of it."""

@@ -27,7 +27,7 @@ from ray_sched.core.catalog.function_settings import (
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.wire.kinds import CPU
+from ray_sched.wire.kinds import CPU, is_release
 
 IDLE_S: Final = 60.0
 LINGER_S: Final = 2.0
@@ -67,7 +67,9 @@ class Replicas:
     def __init__(self, executors: ExecutorTable) -> None:
         self.public: Mapping[str, FunctionSettings] = {}
         self.kinds: Mapping[str, str] = {}
-        """The kinds of executors with which functions were registered."""
+        """The kinds of executors with which functions were registered or deployed."""
+        self.has_other_kinds = False
+        """Whether `kinds` has changed since this was reset."""
         self.is_running: Callable[[str], bool] = lambda program: True
         self.is_due = False
         """Whether `wanted` should be asked before the next heartbeat."""
@@ -81,7 +83,11 @@ class Replicas:
 
     def learn(self, public: Mapping[str, FunctionSettings], kinds: Mapping[str, str]) -> None:
         self.is_due |= public != self.public
+        self.has_other_kinds |= kinds != self.kinds
         self.public, self.kinds = public, kinds
+
+    def is_deployed(self, function: str) -> bool:
+        return is_release(self.kinds.get(function, ""))
 
     def on_call(self, function: str, kind: str, now: float) -> None:
         if (use := self._uses.get((function, kind))) is None:

@@ -81,3 +81,13 @@ class Reserve:
     def _is_needed(self, now: float) -> bool:
         has_both = now - self._light_at < QUIET_S and bool(self._heavy) and self._light not in self._heavy
         return has_both and len(self._table.reporting[self._kind]) > 1
+
+
+class Reserves(dict[str, Reserve]):
+    """By kind. Releases add kinds while the group runs."""
+
+    def __init__(self, table: Availability) -> None:
+        self._table = table
+
+    def __missing__(self, kind: str) -> Reserve:
+        return self.setdefault(kind, Reserve(self._table, kind))

@@ -20,7 +20,7 @@ from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.placement.availability import LONG_US, Availability
 from ray_sched.core.placement.executor import Executor
-from ray_sched.wire.kinds import CPU
+from ray_sched.wire.kinds import CPU, is_release
 
 WORTH_US: Final = LONG_US
 """Work for which it is worth to start an executor."""
@@ -39,7 +39,7 @@ class ToAdd(dict[str, str]):
     """By kind: what the user has to do for further executors. Empty if they start by themselves."""
 
     def __missing__(self, kind: str) -> str:
-        return "add executors"
+        return "" if is_release(kind) else "add executors"
 
 
 def needed_by_calls(
