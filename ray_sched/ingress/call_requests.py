@@ -159,7 +159,9 @@ class CallRequests:
             reply = Reply(cb.GenericResponse(success=was_waiting).SerializeToString())
             has_slices = self._work.now > now
             if self._owner.is_durable and (self._owner.table.changed or has_slices):
-                self._jobs.when_settled(lambda error, now: self._reply(peer, reply), self._work.now)
+                self._jobs.when_settled(
+                    lambda error, now: self._reply(peer, refusal(error) if error else reply), self._work.now
+                )
             else:
                 self._reply(peer, reply)
 

@@ -135,6 +135,8 @@ class JobHandler:
         """Begin a commit if one is due. The journal has to have the changes."""
         ledger, unsettled = self.ledger, self._unsettled
         first_end = next(iter(ledger.unstored.values()), math.inf)
+        if unsettled and now >= unsettled[0][0] + SETTLE_S:
+            ledger.write_cancels()
         while unsettled and (unsettled[0][0] < first_end or now >= unsettled[0][0] + SETTLE_S):
             self._waiters.append(unsettled.popleft()[1])
         if self._lazy_at == math.inf and ledger.has_changes:

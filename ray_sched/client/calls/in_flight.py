@@ -273,7 +273,8 @@ class InFlight:
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         """Let the scheduler cancel calls; return whether one of them was waiting.
 
-        A thread that must not wait gets True. Raises TimedOutError, NotRunningError.
+        A thread that must not wait gets True. Raises TimedOutError, NotRunningError, and KvsError if the
+        cancel of a job cannot be written.
         """
         if not self._caller:
             raise BadMessageError("an original scheduler cannot cancel calls")
@@ -285,8 +286,10 @@ class InFlight:
         if self._connection.is_in_callback() or asyncio._get_running_loop() is not None:
             self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
             return True
-        raw, *_ = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
-        return parse(cb.GenericResponse, raw).success
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        if any(reply[1:]):
+            response_in(reply, what)
+        return parse(cb.GenericResponse, reply[0]).success
 
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
         """Return the state of a call in the scheduler's table, by its id or key; "" if it is not there.
@@ -416,6 +419,7 @@ class InFlight:
             results.popleft()
 
     def _on_progress(self, call: OpenCall, progress: cb.Progress) -> None:
+        call.is_accepted = True  # or a group that has lost the call would get it again
         if progress.HasField("item"):
             if call.items is not None:
                 call.items.add(progress)

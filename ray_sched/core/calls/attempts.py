@@ -88,8 +88,16 @@ NOT_SHARED: Final = "has arguments in shared memory that its executor cannot rea
 
 def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
     """Return the pause after so many failed attempts."""
+    return _pause_s(failures, longest_s, rng.random())
+
+
+def longest_job_pause_s(failures: int) -> float:
+    return _pause_s(failures, LONGEST_JOB_PAUSE_S, 1.0)
+
+
+def _pause_s(failures: int, longest_s: float, chance: float) -> float:
     usual_s = min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), longest_s)
-    return min(usual_s * (0.5 + rng.random()), LONGEST_JOB_PAUSE_S)
+    return min(usual_s * (0.5 + chance), LONGEST_JOB_PAUSE_S)
 
 
 def _value_of_dag(header: Header, first: Call, last: Call) -> Any:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.blobs import Blob, Blobs, why_not_again
 from ray_sched.core.calls.call import DONE, HELD, INPUTS, Call
-from ray_sched.core.calls.table import HOLD, REMAKE, CallTable
+from ray_sched.core.calls.table import FORGOTTEN, HOLD, REMAKE, CallTable
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -95,6 +95,8 @@ class Inputs:
             unknown = {*whole.inputs}.difference(each.id for each in inputs)
             return _error(min(unknown), "?", failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST), UNKNOWN)
         for each in inputs:
+            if each.state == FORGOTTEN:  # a job that was refused after all, or has failed and runs again
+                return _error(each.id, each.header.name, failure(each.detail[1]), each.detail[1])
             if each.state != DONE:
                 missing += [each] * (not each.is_over)
             elif each.detail[0] != pb.Outcome.DONE:

@@ -22,7 +22,7 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import keys
-from ray_sched.core.calls.attempts import LONGEST_JOB_PAUSE_S, NO_EXECUTOR_PAUSE_S
+from ray_sched.core.calls.attempts import NO_EXECUTOR_PAUSE_S, longest_job_pause_s
 from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, SENT, Call, Header, header_of
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
@@ -80,7 +80,7 @@ class Ledger:
         self._held: set[Call] = set()
         """The calls whose rows are open. Each has a hold for that."""
         self._new: set[Call] = set()
-        """Those among them that have no row yet. Theirs is written in its turn, whatever their state."""
+        """Those among them whose rows do not wait for the store: new ones, and see `write_cancels`."""
         self._only_keys: set[Call] = set()
         """Those among them that are no jobs."""
         self._inputs = KeptInputs(owner, self.use)
@@ -114,6 +114,7 @@ class Ledger:
         """Take in the table's transitions. Call this before their effects are carried out."""
         changed, owner = self._table.changed, self.owner
         assert changed is not None
+        self._now = now
         for call in changed:
             if call.state == SENT and call.detail[1] and call.events[2] == SEND and owner.is_durable:
                 self._gated[call] = self.gates[call.detail[0][0]] = self.number
@@ -156,6 +157,13 @@ class Ledger:
         else:
             self.unstored.pop(call, None)
             self._dirty[call] = None
+
+    def write_cancels(self) -> None:
+        """Let the next commit have the cancelled calls, although the store does not have their errors yet."""
+        for call in self.unstored:
+            if call.detail[0] == pb.Outcome.CANCELLED:
+                self._new.add(call)
+                self._dirty[call] = None
 
     def take(self, now: float, *, is_last: bool = False) -> Commit:
         """Return the next commit. `on_committed` or `on_failed` follows. The last one waits for no result."""
@@ -208,7 +216,7 @@ class Ledger:
         self._writing, self._written = {}, Commit()
         self.take_back(now)
         refused, self.unconfirmed = self.unconfirmed, set()
-        for call in refused:
+        for call in sorted(refused, key=lambda call: call.id):
             if call.state not in (DONE, FORGOTTEN):
                 owner.interrupt(
                     call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
@@ -295,6 +303,7 @@ class Ledger:
         """Take a job out of the table, unless somebody waits for it there."""
         if call.holds > 1 + self._keys.has(call) or self.owner.results.is_watched(call):
             return False
+        self.owner.inputs.wake([call])  # it forgets the calls that have waited for this one, and have ended
         self._table.transition([call], SHELVE, now)
         self._forget(call, now)
         return True
@@ -302,7 +311,6 @@ class Ledger:
     # --- from the disk to the table ---
 
     def tick(self, now: float) -> None:
-        self._now = now
         self.note_changes(now)
         self._inputs.poll()
         self._note_inputs(now)
@@ -326,7 +334,7 @@ class Ledger:
         return self._table.calls.get(id)
 
     def _recall_name(self, name: str) -> Call | None:
-        """`CallOwner.find` has no time. That of the last heartbeat is near enough."""
+        """`CallOwner.find` has no time. That of the last change or heartbeat is near enough."""
         if (call := self.recall_id(name, self._now)) is None:
             self._recall_key(name, None, self._now)
         return call or self._keys.latest.get(name)
@@ -484,7 +492,7 @@ class Ledger:
 def longest_pause_s(header: Header, attempts: int) -> float:
     """Return how long a call can have to wait for a time. If its row says more, the clock was set back."""
     if attempts:
-        return LONGEST_JOB_PAUSE_S
+        return max(longest_job_pause_s(attempts), NO_EXECUTOR_PAUSE_S)
     return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
 
 

@@ -66,6 +66,23 @@ def test_a_call_without_a_reply_is_sent_again_with_its_id_after_a_restart(ingres
     assert future.get(WAIT_S) == 1
 
 
+def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIngress) -> None:
+    accepted(ingress)
+    ingress.is_silent = True
+    stream, call = ingress.client.function(abs).stream(-1), ingress.next_call()
+    ingress.is_silent = False
+    answers = ingress.answers(call, b"")
+    del answers.ids[:], answers.values[:]
+    answers.progress.add(id=call.id).progress.item = dumps("first")
+    ingress.send(answers)
+    assert next(stream) == "first"
+    ingress.restart()
+    eventually(lambda: ingress.has_calls or call.id not in ingress.client.calls._open.sent)
+    assert not ingress.has_calls
+    with pytest.raises(NotRunningError, match="no longer knows this call"):
+        next(stream)
+
+
 def test_an_accepted_call_that_the_ingress_has_lost_is_sent_again_only_with_a_key(
     ingress: FakeIngress,
 ) -> None:

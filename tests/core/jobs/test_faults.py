@@ -2,9 +2,44 @@
 
 from __future__ import annotations
 
+import pytest
+
+from ray_sched.errors import RaySchedError
+from ray_sched.ingress.job_handler import SETTLE_S
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
+from tests.core.group import error_of, header
 from tests.core.jobs.head import HOUR, Head
 from tests.core.jobs.test_clock_steps import step
+from tests.ingress.handlers import PEER
+
+
+def test_a_cancel_is_on_the_disk_when_it_returns_although_the_store_is_stuck(head: Head) -> None:
+    head.submit("a", delay_s=10)
+    head.is_store_stuck = True
+    head.replies.clear()
+    head.handler.requests.on_cancellation(pb.Cancellation(ids=["a"]).SerializeToString(), PEER, head.now)
+    head.later(SETTLE_S)
+    assert [cb.GenericResponse.FromString(reply.body).success for reply in head.replies] == [True]
+    head.is_store_stuck = False
+    head.lose_power(10)
+    assert head.states() == {"a": ("cancelled", 0)}
+
+
+def test_a_cancel_that_cannot_be_written_is_not_confirmed(head: Head) -> None:
+    head.submit("a", delay_s=10)
+    head.is_disk_full = True
+    with pytest.raises(RaySchedError, match="the disk is full"):
+        head.cancel("a")
+
+
+def test_a_call_fails_if_its_input_is_refused_on_a_full_disk(head: Head) -> None:
+    head.is_disk_full = True
+    job = pb.Batch(header=header(detached=True).raw, ids=["job"], arguments=[b""])
+    call = pb.Batch(header=header().raw, ids=["call"], arguments=[b""], inputs=[pb.InputIds(ids=["job"])])
+    head.ask(head.handler.requests.on_submit, pb.Submit(batches=[job, call]))
+    assert "the disk is full" in error_of(head.answers["call"])
 
 
 def test_a_failed_attempt_that_only_the_journal_has_counts_against_its_rate(head: Head) -> None:
@@ -20,6 +55,15 @@ def test_a_failed_attempt_that_only_the_journal_has_counts_against_its_rate(head
     assert head.running == ["a"]
 
 
+def test_a_look_at_a_shelved_job_does_not_shorten_its_delay(head: Head) -> None:
+    head.now, head.unix_s = head.now + 5, head.unix_s + 5  # without a heartbeat
+    head.submit("a", delay_s=HOUR)
+    head.watch("a")
+    head.restart_ingress()
+    head.later(HOUR - 2)
+    assert not head.running
+
+
 def test_a_job_from_when_the_clock_was_ahead_is_shelved_by_the_present_clock(head: Head) -> None:
     step(head, 24 * HOUR)
     head.submit("a", retries=20)
@@ -30,3 +74,11 @@ def test_a_job_from_when_the_clock_was_ahead_is_shelved_by_the_present_clock(hea
         head.fail()
     head.later(HOUR)
     assert head.running == ["a"]
+
+
+def test_a_shelved_job_keeps_no_call_that_has_waited_for_it(head: Head) -> None:
+    head.submit("input", delay_s=HOUR)
+    head.submit("waiter", inputs=["input"])
+    head.cancel("waiter")
+    head.later(1)
+    assert "input" not in head.calls and not head.owner.inputs.is_used
