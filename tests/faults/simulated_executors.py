@@ -125,8 +125,10 @@ class Executor(_AnyExecutor):
             world.seen["a successor reports a run that had started"] += 1
         self.session = self.outcomes.schedulers[0].session
         self._take_snapshot()
-        if has_file:
+        # Without a file, only the clock tells a new process from the late statuses of the one before it.
+        if has_file or (self.pid > 1 and world.features.has_clock_steps):
             self.troubled_until = max(self.troubled_until, world.now)
+        if has_file:
             self._status(running=False)
         self._status()
         self.every(PERIOD_S, self._tick)

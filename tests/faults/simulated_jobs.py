@@ -74,6 +74,9 @@ class Jobs:
         def on_reply(reply: bytes) -> None:
             if cb.GenericResponse.FromString(reply).success:
                 self._world.seen["a waiting job is cancelled"] += 1
+                self._cancelled.add(id)
+                row = self.disk.synced.get(id)
+                require(row is None or row.ended_at, "a cancel is on the disk when its method returns", id)
 
         for id in self._ids_of(work)[:1]:
             if id in self.disk.synced:
@@ -117,7 +120,7 @@ class Jobs:
     def strike(self) -> None:
         world, disk = self._world, self.disk
         until = world.now + world.rng.choice([0.1, 0.5, 2.5])
-        match world.rng.randrange(2 * any(work.inputs for work in world.works.values()), 7):
+        match world.rng.randrange(7):
             case 0:
                 disk.full_until = until
             case 1:

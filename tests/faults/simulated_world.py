@@ -75,7 +75,7 @@ class Features(NamedTuple):
     def of(cls, seed: int) -> Features:
         """Every other eight seeds have none."""
         rng = random.Random(f"features {seed}")
-        shares = 0.7, 0.6, 0.0, 0.35, 0.35, 0.3
+        shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3
         return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
 
 

@@ -21,7 +21,10 @@ from ray_sched.core.calls.dispatch import Dispatcher
 from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.clock import SteadyClock
 from ray_sched.core.executing.outcomes import Outcomes
+from ray_sched.core.jobs.clock_steps import ClockSteps
+from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
 from ray_sched.core.placement.function_queues import FunctionQueues
@@ -37,6 +40,7 @@ SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
 DURABLE = Features(is_durable=True)
 DELAYED = Features(is_durable=True, has_delays=True)
+STEPPING = Features(is_durable=True, has_delays=True, has_clock_steps=True)
 BATCHES = Features(has_batches=True)
 RARE = (
     *ALL_EVENTS,
@@ -78,6 +82,8 @@ RARE = (
     "a waiting job is cancelled",
     "a failed job runs again",
     "a schedule makes a job",
+    "the clock steps",
+    "the clock steps for a moment",
     "a call runs while a function waits",
     "a batch has several calls",
 )
@@ -106,7 +112,7 @@ def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
-    first, second = (simulate(SEED, features=BATCHES) for _ in range(2))
+    first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)
 
 
@@ -126,7 +132,7 @@ BUGS = {
         Attempts, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"
     ),
     "a restart forgets keys": Bug(
-        CallOwner, "restore", "if call.header.key and", "if False and", "runs more often"
+        CallOwner, "_restore_indexes", "if call.header.key and", "if False and", "runs more often"
     ),
     "an executor does not save a start": Bug(Outcomes, "start", "self._save(", "(", "runs more often"),
     "a lost run is not reported": Bug(Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
@@ -156,6 +162,17 @@ BUGS = {
         "runs more often|start of an attempt",
         DURABLE,
     ),
+    "a cancel does not wait for the disk": Bug(
+        CallRequests,
+        "_cancel",
+        "self._owner.is_durable and",
+        "False and",
+        "a cancel is on the disk",
+        DELAYED,
+    ),
+    "a row lacks the results of inputs": Bug(
+        KeptInputs, "restore", "if answer and", "if False and", "keeps the results", DELAYED
+    ),
     "a schedule's jobs overlap": Bug(
         Schedules, "_advanced", "before is not None", "False", "has one open job", DURABLE
     ),
@@ -164,6 +181,15 @@ BUGS = {
     ),
     "a loaded job does not wait": Bug(
         Ledger, "_load", "max(call.detail[1], now)", "now", "before its time", DELAYED
+    ),
+    "a short step of the clock counts": Bug(
+        SteadyClock, "follow", "if is_step and", "if False and", "before its time", STEPPING
+    ),
+    "schedules ignore a step": Bug(
+        Schedules, "on_step", "!= row.next_at", "< 0", "a schedule goes on", STEPPING
+    ),
+    "misdated rows stay": Bug(
+        ClockSteps, "tick", "self._ledger.changes.removed.add", "", "the rows of jobs expire", STEPPING
     ),
     "a restart drops unread items": Bug(
         Results,
