@@ -127,6 +127,7 @@ class JobFile:
                             self._writer.execute(statement)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
+                    os.fdatasync(self._log)  # the process before may have died between a commit and its sync
                     sync_folder(os.path.dirname(self.path))
                     inode = os.stat(self.path).st_ino
                     found = self._read("SELECT start, commits FROM job_stamp") or [("", 0)]

@@ -76,6 +76,10 @@ class Disk(JobsInMemory):
         self.threads = [*self.threads[-1:], Thread(self, self._world)]
         return self.threads[-1]
 
+    def open(self) -> None:
+        super().open()
+        self.sync(len(self._commits))
+
     def check_room(self, size: int) -> None:
         if self._world.now < self.full_until and self._world.rng.random() < 0.3:  # else it fills up later
             raise KvsError(FULL)
@@ -115,7 +119,6 @@ class Disk(JobsInMemory):
         if kept < written or world.rng.random() < 0.7:
             world.store.values = {**self._commits[kept - 1][1]} if kept else {}
         del self._commits[kept:]
-        self.sync(kept)
         self._format()
         self.open()
         for changes, _ in self._commits:

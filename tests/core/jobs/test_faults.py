@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import closing
+from unittest import mock
+
 import pytest
 
 from ray_sched.errors import RaySchedError
+from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import SETTLE_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -82,3 +87,12 @@ def test_a_shelved_job_keeps_no_call_that_has_waited_for_it(head: Head) -> None:
     head.cancel("waiter")
     head.later(1)
     assert "input" not in head.calls and not head.owner.inputs.is_used
+
+
+def test_a_new_process_syncs_what_the_one_before_has_only_written(head: Head) -> None:
+    """It confirms a job whose row it finds, without a commit."""
+    head.close()
+    file = JobFile(head.files.jobs.path, is_durable=True)
+    with mock.patch("os.fdatasync", wraps=os.fdatasync) as sync, closing(file):
+        file.open()
+        assert sync.called
