@@ -76,9 +76,13 @@ class DagRun:
 
     @property
     def needs_files(self) -> bool:
-        """True if an unfinished function has arguments in files. The caller frees them at the answer."""
-        unfinished = (name for position, name in enumerate(self.plan.names) if position not in self._results)
-        given = (self._given[name] for name in unfinished if name in self._given)
+        """True if a function that may still run has arguments in files. The caller frees them at the answer.
+
+        A retry runs all functions again.
+        """
+        done = self._results if self.call.failures >= self.call.header.retries else ()
+        to_run = (name for position, name in enumerate(self.plan.names) if position not in done)
+        given = (self._given[name] for name in to_run if name in self._given)
         return any(value.shared for arguments in given for value in arguments.values)
 
     def ready(self, after: Call | None) -> Iterator[tuple[str, int]]:

@@ -99,6 +99,17 @@ def test_the_first_result_waits_while_another_sink_needs_files_of_the_caller(gro
     assert group.answers == {"1": [value("first")]}
 
 
+def test_the_first_result_waits_while_a_retry_may_need_files_of_the_caller(group: Group) -> None:
+    given = cb.DagCall(function_args={"a": cb.Arguments(values=[cb.Value(shared="file")])})
+    shared = header("fork", is_dag=True, has_files=True, retries=1)
+    (a,) = group.submit(shared, "1", given=given.SerializeToString())
+    b, c = group.finish(a)
+    group.finish(c, "first")
+    assert not group.answers
+    group.finish(b, "last")
+    assert group.answers == {"1": [value("first")]}
+
+
 def test_a_job_fails_if_a_later_sink_does(group: Group) -> None:
     b, c = branches(group, "fork", detached=True)
     group.finish(c, "first")
