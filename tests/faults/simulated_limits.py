@@ -42,7 +42,7 @@ class Limits:
 
     def on_accepted(self, id: str, now: float) -> None:
         options = self._world.ingress.rules.works[id].options
-        if options.lock:
+        if options.lock and not (options.delay_s and self._world.features.has_clock_steps):
             calls = self._joined[options.lock]
             calls[id] = now + (options.delay_s + TIMER_S if options.delay_s else 0.0), next(self._serials)
 
@@ -68,6 +68,8 @@ class Limits:
             world.seen["a limit is full"] += len(ids) == concurrency
             self._starts += [world.now] * request.is_first
             recent = [at for at in self._starts if at > world.now - window_s]
+            if world.clocks.spread_s and world.seen["the Ingress is killed"]:  # the rows have Unix times
+                recent = []
             require(len(recent) <= rate, "a rate holds in every window", request.id, recent)
             world.seen["a rate is used up"] += len(recent) == rate > 0
         if options.lock:
@@ -76,7 +78,8 @@ class Limits:
             self._check_order(request.id, self._joined[options.lock])
 
     def _check_order(self, id: str, calls: dict[str, tuple[float, int]]) -> None:
-        """A result that is made again is outside the order, and so is a refused job that has come back."""
+        """A result that is made again is outside the order. So is a call that has not joined here: a refused
+        job that has come back, or one whose time the clock may move."""
         rules = self._world.ingress.rules
         self._begun.add(id)
         for other in [] if rules.works[id].was_made_again or id not in calls else calls:

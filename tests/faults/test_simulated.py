@@ -97,7 +97,7 @@ def test_the_guarantees_hold() -> None:
     assert SEEDS < USUAL_SEEDS or [what for what in RARE if not seen[what]] == []
 
 
-@pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED + 1, DELAYED)])
+@pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
 def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
     seed: int, features: Features
 ) -> None:

@@ -18,7 +18,7 @@ STATE_AFTER: Final[dict[int, str]] = {pb.Outcome.DONE: SUCCEEDED, pb.Outcome.CAN
 
 
 class Row(NamedTuple):
-    """A job, or a call with a key. If it replaces a row, that one's `accepted_at` stays, and so do its
+    """A job, or a call with a key. If it replaces a row, the earlier `accepted_at` stays. So do that row's
     `due_at` and `started_at` in the place of a 0."""
 
     id: str
