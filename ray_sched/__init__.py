@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from ray_sched.client.request_builders import Continuation as Continuation
     from ray_sched.client.request_builders import DagFunction as DagFunction
     from ray_sched.client.streams import Stream as Stream
+    from ray_sched.client.uploads.deployments import Release as Release
     from ray_sched.cluster.launch.own_group import start as start
     from ray_sched.cluster.lookup import get_scheduler as get_scheduler
     from ray_sched.config import Config as Config
@@ -46,6 +47,7 @@ else:  # type checkers would accept any name
         "DagFunction": "client.request_builders",
         "Future": "client.future",
         "Job": "client.jobs",
+        "Release": "client.uploads.deployments",
         "RemoteFunction": "client.functions",
         "Schedule": "client.jobs",
         "connect": "client.connecting",

@@ -103,6 +103,10 @@ class NoSuchLimitError(RefusedError, LookupError):
     """No limit of that name exists."""
 
 
+class DeployError(RaySchedError):
+    """A release of an app did not get ready. The earlier one still serves."""
+
+
 class DeadlockError(RaySchedError, RuntimeError):
     """A function waits for a call that cannot start before it ends, because both have the same lock."""
 

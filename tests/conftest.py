@@ -29,6 +29,7 @@ FIRST = (
     "tests/system",
     SECOND_GROUP[0],
     "tests/programs",
+    "tests/apps",
     "tests/guarantees/test_machines.py",
     "tests/guarantees/test_processes.py",
     "tests/nodes/test_elastic.py",

@@ -1,4 +1,4 @@
-"""The output of `ray-sched jobs` and `ray-sched schedules`."""
+"""The output of `ray-sched jobs`, `schedules` and `apps`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from datetime import datetime
 from typing import Final, TypeVar
 
 from ray_sched.client.jobs import Job, Schedule
+from ray_sched.client.uploads.deployments import Release
 
-T = TypeVar("T", Job, Schedule)
+T = TypeVar("T", Job, Schedule, Release)
 
 MEASURED_ROWS: Final = 1000
 """The first rows decide the widths of the columns. The others are printed as they come."""
@@ -26,6 +27,18 @@ def of_jobs(jobs: Iterable[Job], as_json: bool) -> Iterator[str]:
 def of_schedules(schedules: Iterable[Schedule], as_json: bool) -> Iterator[str]:
     head = "SCHEDULE", "FUNCTION", "CRON", "TIME ZONE", "NEXT", "LAST", "LAST JOB", "SKIPPED"
     return map(_json, schedules) if as_json else _table("schedules", head, _schedule_row, schedules)
+
+
+def of_releases(releases: Iterable[Release], as_json: bool) -> Iterator[str]:
+    head = "APP", "RELEASE", "STATE", "EXECUTORS", "FUNCTIONS", "CREATED", "ERROR"
+    return map(_json, releases) if as_json else _table("apps", head, _release_row, releases)
+
+
+def _release_row(each: Release) -> Sequence[str]:
+    number = f"{each.number} (as {each.copy_of})" if each.copy_of else str(each.number)
+    error = each.error.rpartition("\n")[2][:MAX_ERROR] or "-"
+    functions = str(len(each.functions) or "-")
+    return each.app, number, each.state, str(each.executors), functions, _local(each.created_at), error
 
 
 def _job_row(job: Job) -> Sequence[str]:
@@ -44,7 +57,7 @@ def _local(time: datetime | None) -> str:
     return "-" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S}"
 
 
-def _json(item: Job | Schedule) -> str:
+def _json(item: Job | Schedule | Release) -> str:
     return json.dumps(asdict(item), default=datetime.isoformat)
 
 

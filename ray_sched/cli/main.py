@@ -15,6 +15,8 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from ray_sched.cli import apps
+from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import is_program
@@ -22,31 +24,10 @@ from ray_sched.errors import RaySchedError, RefusedError
 from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
-_SETTINGS: Final = {
-    "host": "host",
-    "executors": "executor.count",
-    "policy": "policy.name",
-    "kvs": "kvs.host",
-    "kvs_path": "kvs.path",
-    "mgmt": "mgmt",
-    "layout": "layout",
-    "address": "ray_address",
-    "web_host": "web.host",
-    "no_web": "web.port",
-}
-"""The setting of each option."""
-_CONNECT_S: Final = 5.0
 _WATCH_S: Final = 1.0
 
-_host = click.option("--host", metavar="HOST", help="Address of the group.  [default: 127.0.0.1]")
 _address = click.option(
     "--address", metavar="HOST:PORT", help="Ray cluster of the group, if another machine started the group."
-)
-_keys = click.option(
-    "--keys",
-    metavar="FOLDER",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Your keys, if the group requires them.",
 )
 _timeout = click.option(
     "--timeout-s",
@@ -79,21 +60,6 @@ class _Commands(click.Group):
 def _fail(message: str, code: int = 1) -> NoReturn:
     click.echo(f"ray-sched: {message}", err=True)
     sys.exit(code)
-
-
-def _load(file: str | None = None, **options: Any) -> Config:
-    given = {
-        _SETTINGS[name]: (f"--{name.replace('_', '-')}", value)
-        for name, value in options.items()
-        if value is not None
-    }
-    return config_loading.load(file, os.environ, given)
-
-
-def _connect(host: str | None, keys: Path | None, timeout_s: float = _CONNECT_S) -> Any:
-    import ray_sched
-
-    return ray_sched.connect(_load(host=host).host, timeout_s=min(timeout_s, _CONNECT_S), keys=keys)
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
@@ -152,11 +118,11 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     """
     from ray_sched.cli import starting
 
-    sys.exit(starting.start(_load(file, **options), detach))
+    sys.exit(starting.start(load_config(file, **options), detach))
 
 
 @main.command()
-@_host
+@host_option
 @_address
 @click.option("--now", is_flag=True, help="Do not wait for running calls.")
 @click.option(
@@ -172,7 +138,7 @@ def down(host: str | None, address: str | None, now: bool, timeout_s: float | No
     """
     from ray_sched.cli import stopping
 
-    config = _load(host=host, address=address)
+    config = load_config(host=host, address=address)
     was_running = stopping.stop(config, timeout_s, now=now)
     state = "is stopped" if was_running else "was gone already; its address is free again"
     click.echo(f"The scheduler group on {config.host} {state}.")
@@ -180,7 +146,7 @@ def down(host: str | None, address: str | None, now: bool, timeout_s: float | No
 
 @main.command()
 @click.argument("file", metavar="FILE")
-@_host
+@host_option
 @_address
 @click.option("--kvs-path", metavar="STORE", help="Copy this store, even if its group was stopped or killed.")
 def backup(file: str, host: str | None, address: str | None, kvs_path: str | None) -> None:
@@ -191,7 +157,7 @@ def backup(file: str, host: str | None, address: str | None, kvs_path: str | Non
     """
     from ray_sched.cli.backup import store_of, write_backup
 
-    store = kvs_path or store_of(_load(host=host, address=address))
+    store = kvs_path or store_of(load_config(host=host, address=address))
     size = write_backup(store, file)
     click.echo(f"{file} is a backup of {store} ({size / 1e6:.1f} MB).")
 
@@ -213,7 +179,7 @@ def restore(file: str, kvs_path: str) -> None:
 
 
 @main.command()
-@_host
+@host_option
 @_address
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--watch", is_flag=True, help="Repeat every second until Ctrl-C.")
@@ -230,7 +196,7 @@ def status(host: str | None, address: str | None, as_json: bool, watch: bool) ->
     signals: queue.SimpleQueue[int] = queue.SimpleQueue()
     if watch:
         signal.signal(signal.SIGINT, lambda number, _: signals.put(number))
-    with group_status.attached(_load(host=host, address=address)) as group:
+    with group_status.attached(load_config(host=host, address=address)) as group:
         while signals.empty():
             state = group_status.of_group(group)
             if watch:
@@ -256,7 +222,7 @@ def status(host: str | None, address: str | None, as_json: bool, watch: bool) ->
     show_default=True,
     help="Number of earlier lines to print.",
 )
-@_host
+@host_option
 @click.argument("id", metavar="[ID]", required=False)
 def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
     """Print the logs of a group, and what functions print.
@@ -268,28 +234,32 @@ def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
     if id is not None:
         if follow:
             raise click.UsageError("--follow is for the logs of the whole group: leave out ID")
-        with group_status.attached(_load(host=host)) as group:
+        with group_status.attached(load_config(host=host)) as group:
             lines = group.prints(id)
         if not lines:
             _fail(f"call {id!r} has printed nothing that its executor remembers; see: ray-sched why {id}")
         click.echo("\n".join(lines))
         return
 
-    for line in log_lines.read(_load(host=host), last, follow):
+    for line in log_lines.read(load_config(host=host), last, follow):
         click.echo(line)
+
+
+for _command in apps.COMMANDS:
+    main.add_command(_command)
 
 
 @main.command()
 @click.argument("id", metavar="ID")
-@_host
-@_keys
+@host_option
+@keys_option
 def cancel(id: str, host: str | None, keys: Path | None) -> None:
     """Cancel a call, or all calls of a program, even those that run already.
 
     ID is `future.id` in the program that made the call, or the program's id in `ray-sched status`. A running
     call ends with its executor's process, which is then restarted.
     """
-    with _connect(host, keys) as client:
+    with connect_to(host, keys) as client:
         has_waited = client.cancel(id)
     if has_waited and not is_program(id):
         click.echo(f"{id} is cancelled.")
@@ -304,29 +274,29 @@ def cancel(id: str, host: str | None, keys: Path | None) -> None:
     help="Only the jobs in this state.",
 )
 @click.option("--function", metavar="NAME", help="Only the jobs of this function or DAG.")
-@_host
-@_keys
+@host_option
+@keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
 def jobs(state: str | None, function: str | None, host: str | None, keys: Path | None, as_json: bool) -> None:
     """List jobs, the oldest first. Times are local."""
     from ray_sched.cli import job_lists
 
-    with _connect(host, keys) as client:
+    with connect_to(host, keys) as client:
         for text in job_lists.of_jobs(client.iter_jobs(state=state, function=function), as_json):
             click.echo(text)
 
 
 @main.command()
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-@_host
-@_keys
+@host_option
+@keys_option
 def retry(ids: Sequence[str], host: str | None, keys: Path | None) -> None:
     """Run failed jobs again, with their latest code and all their retries.
 
     `ray-sched jobs --state failed` lists their ids. The command does not wait for the jobs.
     """
     exit_code = 0
-    with _connect(host, keys) as client:
+    with connect_to(host, keys) as client:
         for id in ids:
             try:
                 client.retry(id)
@@ -338,8 +308,8 @@ def retry(ids: Sequence[str], host: str | None, keys: Path | None) -> None:
 
 
 @main.command()
-@_host
-@_keys
+@host_option
+@keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each schedule.")
 def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
     """List schedules. Times are local.
@@ -348,14 +318,14 @@ def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
     """
     from ray_sched.cli import job_lists
 
-    with _connect(host, keys) as client:
+    with connect_to(host, keys) as client:
         for text in job_lists.of_schedules(client.schedules(), as_json):
             click.echo(text)
 
 
 @main.command()
 @click.argument("name")
-@_host
+@host_option
 @_address
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of lines.")
 def why(name: str, host: str | None, address: str | None, as_json: bool) -> None:
@@ -366,7 +336,7 @@ def why(name: str, host: str | None, address: str | None, as_json: bool) -> None
     """
     from ray_sched.cli import trace_report
 
-    report = trace_report.read(_load(host=host, address=address), name)
+    report = trace_report.read(load_config(host=host, address=address), name)
     click.echo(json.dumps(report) if as_json else trace_report.as_text(report))
     if not report["events"] and not report["now"]:
         _fail(
@@ -410,8 +380,8 @@ To revoke the access of {name}, remove {folder / "clients" / f"{name}.key"}."""
 @main.command()
 @click.argument("name")
 @click.argument("args", nargs=-1)
-@_host
-@_keys
+@host_option
+@keys_option
 @_timeout
 def call(name: str, args: Sequence[str], host: str | None, keys: Path | None, timeout_s: float) -> None:
     """Call a registered function and print its result.
@@ -419,7 +389,7 @@ def call(name: str, args: Sequence[str], host: str | None, keys: Path | None, ti
     ARGS are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as text. Write -- before a
     negative number.
     """
-    with _connect(host, keys, timeout_s) as client:
+    with connect_to(host, keys, timeout_s) as client:
         _print_result(client.function(name)(*map(_value, args)).get(timeout_s=timeout_s))
 
 
@@ -441,8 +411,8 @@ def dag() -> None:
 @click.option(
     "--direct", is_flag=True, help="Get the result directly, instead of through the key-value store."
 )
-@_host
-@_keys
+@host_option
+@keys_option
 @_timeout
 def dag_call(
     name: str,
@@ -464,7 +434,7 @@ def dag_call(
         if not equals or not function:
             _fail(f"--arg: {pair!r} is not allowed; it must be FUNCTION=VALUE", 2)
         arguments.setdefault(function, []).append(_value(text))
-    with _connect(host, keys, timeout_s) as client:
+    with connect_to(host, keys, timeout_s) as client:
         given = arguments or [*map(_value, args)]
         _print_result(client.call_dag(name, given, direct_response=direct).get(timeout_s=timeout_s))
 

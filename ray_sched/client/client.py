@@ -23,6 +23,7 @@ from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
+from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code.captured import CONSTANTS, Captured, is_imported
@@ -64,7 +65,7 @@ class OwnGroup(Protocol):
     def stop(self) -> None: ...
 
 
-class Client(FunctionMaker, Jobs, concurrent.futures.Executor):
+class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
     """Runs functions and DAGs on a cluster. `ray_sched.connect` returns it.
 
     It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`

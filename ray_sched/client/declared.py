@@ -6,6 +6,8 @@ has a `_Version` for each name, and programs with an earlier import leave the fu
 as the program whose source files they run.
 
 Programs read the version again every `CHECK_S`. That repairs two registrations that have overlapped.
+
+A deployed function is never registered: all programs call it by name.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, connect, default_host, reconnect
-from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
@@ -41,12 +43,13 @@ from ray_sched.client.uploads.function_maker import (
     FunctionOptions,
 )
 from ray_sched.client.uploads.registration import Snapshot, qualified_name
-from ray_sched.code import sources
+from ray_sched.code import declarations, sources
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
 from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, TimedOutError
+from ray_sched.core.catalog.releases import DEPLOYED
+from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, RefusedError, TimedOutError
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
 from ray_sched.wire.codec import check_name
@@ -155,6 +158,8 @@ def function(function: Any = None, /, **options: Any) -> Any:
         declaration = _Declaration(
             with_settings(decorated, **of_code), {**settings, "name": name}, of_calls, time.time()
         )
+        if name is not None and declarations.collected is not None:
+            declarations.collected[name] = declaration.for_release()
         return DeclaredFunction(declaration)
 
     return declare if function is None else declare(function)
@@ -259,6 +264,15 @@ class _Declaration:
         self._bound: _Bound | None = None
         self._has_warned = False
 
+    def for_release(self) -> declarations.Declared:
+        return declarations.Declared(
+            getattr(self.function, "__module__", ""),
+            self.function,
+            plain(self.function),
+            self.options.message().SerializeToString(),
+            self.settings.get("executor") or "",
+        )
+
     def is_in_module(self) -> bool:
         """Return whether others find the function by importing its module."""
         with contextlib.suppress(AttributeError, KeyError):
@@ -292,12 +306,16 @@ class _Declaration:
         if before is not None and before.is_current():
             return before
         imported_at = self._imported_at if nesting.home is None else _imported_by_program(client)
-        if self.name is None or imported_at is None:
+        is_deployed = self.name is not None and _is_deployed(client, self.name)
+        if self.name is None or (imported_at is None and not is_deployed):
             private = {**self.settings, "name": None}
             remote = before.remote if before else client.function(self.function, **private)
             bound = _Bound(client, remote.with_options(self.options), renewal)
         else:
-            snapshot = self._register(client, self.name, imported_at, before and before.snapshot)
+            snapshot = None
+            if imported_at is not None and not is_deployed:
+                with _unless_deployed(client, self.name):
+                    snapshot = self._register(client, self.name, imported_at, before and before.snapshot)
             remote = RemoteFunction(
                 client,
                 self.name,
@@ -344,6 +362,20 @@ class _Declaration:
             return None
         _write(client, _hash(sources.current().archive), _Version(_BEGAN_AT))
         return Snapshot(self.function)
+
+
+def _is_deployed(client: Client, name: str) -> bool:
+    return name in declarations.deployed or bool(client.kvs.get_bytes(DEPLOYED + name))
+
+
+@contextlib.contextmanager
+def _unless_deployed(client: Client, name: str) -> Iterator[None]:
+    """Ignore the refusal of a registration that came just after the function's first deployment."""
+    try:
+        yield
+    except RefusedError:
+        if not _is_deployed(client, name):
+            raise
 
 
 def _imported_by_program(client: Client) -> float | None:

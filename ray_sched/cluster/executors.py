@@ -5,6 +5,9 @@ autoscaler adds a node. A thread of the Policy starts and ends as many as `core.
 
 It always has a call waiting in each executor, which fails within milliseconds if the executor's process dies.
 Executors are detached actors, so that a restarted Policy finds them by name.
+
+Each release of an app is a further kind, for as long as the Scheduler wants it. After that, its executors
+leave when they have finished their calls.
 """
 
 from __future__ import annotations
@@ -18,9 +21,10 @@ import random
 import re
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -30,13 +34,14 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 
 from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
-from ray_sched.cluster.messages import ExecutorInfo, Supply, SupplyOfKind
+from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
+from ray_sched.core.catalog.releases import ReleasePhase
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.scaling import Needed, Placed, Scaling
 from ray_sched.errors import RaySchedError
-from ray_sched.wire.kinds import CPU, GPU
+from ray_sched.wire.kinds import CPU, GPU, is_release
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -110,6 +115,12 @@ class _Watched:
     is_leaving: bool = False
     pause_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""
+    asked_at: float = -math.inf
+    """When the Ingress was last asked whether it may leave."""
+
+    @property
+    def phase(self) -> ReleasePhase | None:
+        return self.info.release.phase if self.info and self.info.release else None
 
 
 @dataclass
@@ -127,6 +138,7 @@ class _Kind:
     start_at: float = 0.0
     """When the next one may start."""
     pause_s: float = FIRST_RETRY_S
+    release: WantedRelease | None = None
 
 
 def _kind(config: Config, name: str) -> _Kind:
@@ -138,6 +150,24 @@ def _kind(config: Config, name: str) -> _Kind:
         if name == CPU or (name == GPU and executor.gpu_count):  # they start with the group
             least = most = 0
     return _Kind(settings, Scaling(name, executor.idle_timeout_s), least, most)
+
+
+def _kind_of_release(config: Config, name: str, wanted: WantedRelease, before: _Kind | None) -> _Kind:
+    settings = config.kinds.get(wanted.kind, KindConfig())
+    most: float = settings.max_count or math.inf
+    if wanted.most is not None:
+        most = wanted.most
+    elif not config.ray_address:
+        most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
+    if before is not None:
+        return replace(before, least=wanted.least, most=most, release=wanted)
+    if wanted.kind not in config.kinds:
+        return _Kind(settings, Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted)
+    to_add = ray_nodes.to_add(settings, not config.ray_address)
+    if 0 < config.executor.max_count <= config.executors_on_host:
+        to_add = "raise executor.max_count, because an app needs executors of its own"
+    scaling = Scaling(name, config.executor.idle_timeout_s)
+    return _Kind(settings, scaling, wanted.least, most, to_add, release=wanted)
 
 
 class Executors:
@@ -162,6 +192,9 @@ class Executors:
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
         """How many executors of all kinds Ray may place."""
         self._supply: Supply | None = None
+        self._releases: Mapping[str, WantedRelease] | None = None
+        """None until the Scheduler has named them."""
+        self._release_supply: Mapping[str, ReleaseSupply] | None = None
         self._watched: dict[str, _Watched] = {}
         """All executors of the Ray cluster, by the names of their actors."""
         self._withdrawn: set[str] = set()
@@ -180,6 +213,17 @@ class Executors:
             self._demand = demand
             if self._thread.is_alive():
                 self._calls.put(lambda: None)
+
+    def run_releases(self, wanted: Mapping[str, WantedRelease]) -> Mapping[str, ReleaseSupply] | None:
+        """Replace the releases that need executors, by kind. Returns at once.
+
+        The result has the releases that were wanted a moment ago, and those that still have executors. It is
+        None until that is known.
+        """
+        if wanted != self._releases:
+            self._releases = wanted
+            self._calls.put(lambda: None)
+        return self._release_supply
 
     def starting(self) -> list[str]:
         """Return the roles of this group's executors that Ray has not started yet."""
@@ -242,7 +286,16 @@ class Executors:
                 state.to_add = ray_nodes.to_add(state.settings, is_own_cluster)
 
     def _scale(self, now: float) -> None:
+        if (releases := self._releases) is not None:
+            self._follow(releases, now)
         new = {kind: self._scale_kind(kind, now) for kind in self._kinds}
+        if releases is not None:
+            running = {
+                each.kind for each in self._watched.values() if each.is_placed and is_release(each.kind)
+            }
+            self._release_supply = {
+                kind: self._supply_of_release(kind, now) for kind in {*releases, *running}
+            }
         if new != self._supply:
             self._supply = new
             self._on_supply(new)
@@ -259,6 +312,7 @@ class Executors:
         makes_room = any(
             other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
             for other, supply in (self._supply or {}).items()
+            if other in self._kinds
         )
         missing = needed - others - len(returning)
         change = state.scaling.change(
@@ -266,8 +320,7 @@ class Executors:
         )
         for name in change.withdraw:
             log.info("actor=%s found no room, and is not needed any more", name)
-            self._withdrawn.add(name)
-            ray.kill(self._watched.pop(name).handle, no_restart=True)
+            self._kill(name)
         for name in change.leave:
             self._leave(self._watched[name])
         if now >= state.start_at and (self._config.ray_address or not state.to_add):
@@ -280,7 +333,9 @@ class Executors:
         if returning:
             to_add = ""
         elif state.is_broken:
-            to_add = f"correct executor.kinds.{kind}: {state.error}"
+            to_add = f"correct executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
+        elif state.release is not None:  # its calls wait while its executors are replaced
+            pass
         elif present and change.wanted >= most and all(e.info and e.address in demand.known for e in present):
             # Before they have reported, their calls would fail for this reason.
             to_add = f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
@@ -307,10 +362,12 @@ class Executors:
         ]
         if state.least and kind == CPU:
             reasons.append(f"executor.min_count is {self._config.executor.min_count}")
+        elif state.least and state.release is not None:
+            reasons.append(f"the app keeps {state.least}")
         elif state.least:
             reasons.append(f"executor.kinds.{kind}.count is {state.least}")
         if state.error:
-            reasons.append(f"the last one did not start: {state.error}")
+            reasons.append(f"the last one did not start: {state.error.splitlines()[-1]}")
         waited_s = now - min((each.since for each in starting), default=now)
         if waited_s >= SLOW_S:  # in steps, because each change is sent to the Ingress
             since = f"{waited_s // SLOW_S * SLOW_S:g} s"
@@ -327,7 +384,64 @@ class Executors:
         idle_s = 0.0 if info.address in self._demand.holders else info.idle_s
         return Placed(info.kind, info.node, idle_s, watched.is_leaving)
 
+    # --- releases ---
+
+    def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
+        """Have a kind for each release, and end the executors that it does not need or cannot use."""
+        self._kinds = {
+            kind: each for kind, each in self._kinds.items() if not each.release or kind in releases
+        }
+        for kind, wanted in releases.items():
+            if (before := self._kinds.get(kind)) is None or before.release != wanted:
+                self._kinds[kind] = _kind_of_release(self._config, kind, wanted, before)
+        ready = Counter[str]()
+        for name, watched in [*self._watched.items()]:
+            if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:
+                continue
+            if watched.phase is not ReleasePhase.READY:
+                self._check_loading(name, watched, releases.get(watched.kind), now)
+            elif watched.kind not in releases:
+                if now - watched.asked_at >= SCALE_S / 4:
+                    watched.asked_at = now
+                    self._leave(watched)
+            elif ready[watched.kind] >= self._kinds[watched.kind].most:  # it makes room for the next release
+                watched.is_leaving = True
+                watched.handle.depart.remote(False)
+            else:
+                ready[watched.kind] += 1
+
+    def _check_loading(self, name: str, watched: _Watched, wanted: WantedRelease | None, now: float) -> None:
+        if wanted is None:
+            self._kill(name)
+        elif watched.info and watched.info.release and watched.phase is ReleasePhase.BROKEN:
+            self._on_failed(watched.kind, watched.info.release.error)
+            self._kill(name)
+        elif watched.info is not None and now - watched.since > wanted.timeout_s:
+            self._on_failed(watched.kind, f"its executor was not ready within {wanted.timeout_s:g} s")
+            self._kill(name)
+
+    def _supply_of_release(self, kind: str, now: float) -> ReleaseSupply:
+        placed = [each for each in self._watched.values() if each.is_placed]
+        own = [each for each in placed if each.kind == kind]
+        loads = [each.info.release for each in own if each.info and each.info.release]
+        ready = [load for load in loads if load.phase is ReleasePhase.READY]
+        if (state := self._kinds.get(kind)) is None:
+            return ReleaseSupply(len(ready))
+        if own:
+            is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
+            lacks_room = is_waiting and ray_nodes.may_be_full(state.settings, not self._config.ray_address)
+        else:
+            lacks_room = len(placed) >= self._most
+        error = f"no executor can start: {state.to_add}" if state.to_add else state.error
+        return ReleaseSupply(len(ready), ready[0].functions if ready else (), error, lacks_room)
+
     # --- starting and leaving ---
+
+    def _kill(self, name: str) -> None:
+        """End an executor that has no calls."""
+        self._withdrawn.add(name)
+        ray.kill(self._watched[name].handle, no_restart=True)
+        self._forget(name)
 
     def _start(self, kind: str, now: float) -> None:
         self._number = max(FIRST_PLACED, (self._number + 1) % MAX_THREADS)
@@ -369,7 +483,7 @@ class Executors:
     def _call(self, name: str, watched: _Watched, wait_s: float) -> None:
         """Call an executor; it answers after `wait_s`, or when it ends."""
         if self._watched.get(name) is watched:
-            answer = watched.handle.watch.remote(wait_s).future()
+            answer = watched.handle.watch.remote(wait_s, watched.phase).future()
             self._then(answer, lambda done: self._on_answer(name, watched, done))
 
     def _on_answer(self, name: str, watched: _Watched, done: Any) -> None:
@@ -392,6 +506,11 @@ class Executors:
                 else:
                     self._on_failed(watched.kind, str(unwrap_error(name, error)))
             self._forget(name)
+        elif watched.is_placed and watched.phase is ReleasePhase.LOADING:
+            self._on_failed(
+                watched.kind, "its executor ended while it loaded: it crashes, or needs more memory"
+            )
+            self._kill(name)
         else:
             if watched.info is not None:
                 log.info("executor=%s:%d has died: %s", *watched.info.address, type(error).__name__)
@@ -407,7 +526,8 @@ class Executors:
     def _on_failed(self, kind: str, error: str, *, is_broken: bool = False) -> None:
         """An executor could not start. The next one has to wait."""
         log.warning("kind=%s did not start: %s", kind, error)
-        state = self._kinds[kind]
+        if (state := self._kinds.get(kind)) is None:
+            return
         state.error, state.is_broken = error, is_broken
         state.start_at = time.monotonic() + (WATCH_S if is_broken else state.pause_s)
         state.pause_s = min(2 * state.pause_s, WATCH_S)
@@ -416,14 +536,23 @@ class Executors:
         if isinstance(error := done.exception(), RayTaskError):  # for example, another program has its ports
             self._on_failed(watched.kind, str(unwrap_error(name, error)))
             ray.kill(watched.handle, no_restart=True)
-        elif error is None:
-            state = self._kinds[watched.kind]
+        elif error is None and not is_release(watched.kind):
+            self._on_ready(watched.kind)
+
+    def _on_ready(self, kind: str) -> None:
+        if (state := self._kinds.get(kind)) is not None:
             state.pause_s, state.error = FIRST_RETRY_S, ""
 
     def _on_info(self, name: str, watched: _Watched, info: ExecutorInfo) -> None:
-        before, watched.info = watched.info, info
-        if before is not None and before.pid == info.pid:
-            return
+        before, phase, watched.info = watched.info, watched.phase, info
+        if before is None or before.pid != info.pid:
+            self._on_process(name, watched, info)
+        if watched.phase is ReleasePhase.READY and phase is not ReleasePhase.READY:
+            self._on_ready(watched.kind)
+        watched.is_leaving |= watched.phase is ReleasePhase.WORN
+
+    def _on_process(self, name: str, watched: _Watched, info: ExecutorInfo) -> None:
+        watched.since = time.monotonic() if info.release else watched.since
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
             self._on_died(watched.address, False, 0)
         watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2

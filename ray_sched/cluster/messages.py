@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.core.pins.events import Pin
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.replicas import ReplicasWanted
@@ -98,6 +99,29 @@ def to_add_of(supply: Supply) -> ToAdd:
     return ToAdd({kind: of_kind.to_add for kind, of_kind in supply.items()})
 
 
+class WantedRelease(NamedTuple):
+    """The executors that a release needs."""
+
+    kind: str
+    """The kind in the settings that says what each of them needs."""
+    least: int
+    most: int | None
+    """None: as many as that kind may have."""
+    timeout_s: float
+    """Time that each has to load the release."""
+
+
+class ReleaseSupply(NamedTuple):
+    """The executors that a release has."""
+
+    ready: int = 0
+    functions: tuple[bytes, ...] = ()
+    """As in `ReleaseLoad`."""
+    error: str = ""
+    """Why the latest one did not get ready."""
+    lacks_room: bool = False
+
+
 # --- replies ---
 
 
@@ -116,3 +140,5 @@ class ExecutorInfo(NamedTuple):
     pid: int
     kind: str
     idle_s: float
+    release: ReleaseLoad | None = None
+    """Only of an app's executor."""

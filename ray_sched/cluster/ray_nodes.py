@@ -57,11 +57,20 @@ def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value}
 
 
+def _needs(kind: KindConfig, is_own_cluster: bool) -> dict[str, float]:
+    wanted = {"CPU": 0 if is_own_cluster else kind.num_cpus, "GPU": kind.num_gpus, "memory": kind.memory}
+    return {name: amount for name, amount in wanted.items() if amount}
+
+
+def may_be_full(kind: KindConfig, is_own_cluster: bool) -> bool:
+    """Return whether an executor needs anything that others can have taken."""
+    return bool(_needs(kind, is_own_cluster))
+
+
 def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     """Return what the user has to add for an executor to start. Empty if a node is large enough for one, and
     if Ray may add such a node."""
-    wanted = {"CPU": 0 if is_own_cluster else kind.num_cpus, "GPU": kind.num_gpus, "memory": kind.memory}
-    needs = {name: amount for name, amount in wanted.items() if amount}
+    needs = _needs(kind, is_own_cluster)
     for node in living_nodes():
         has_labels = all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())
         if has_labels and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items()):
@@ -69,7 +78,7 @@ def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     if not is_own_cluster and ray_internals.may_add_nodes(needs):
         return ""
     described = [
-        *([f"{kind.num_cpus:g} CPUs"] if wanted["CPU"] > 1 else []),
+        *([f"{kind.num_cpus:g} CPUs"] if needs.get("CPU", 0) > 1 else []),
         *([f"{kind.num_gpus:g} GPUs" if kind.num_gpus > 1 else "a GPU"] if kind.num_gpus else []),
         *([f"{kind.memory / 1e9:g} GB of memory"] if kind.memory else []),
         *(f"the label {name}={rule}" for name, rule in kind.labels.items()),

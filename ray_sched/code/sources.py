@@ -17,7 +17,7 @@ import sysconfig
 import threading
 import uuid
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -121,7 +121,7 @@ def need(names: Iterable[str]) -> None:
             _needed.add(top)
 
 
-def _place_of(top: str) -> Path | None:
+def place_of(top: str) -> Path | None:
     """Return the place of one of the program's modules; None if there is none, or if it is installed."""
     if (module := sys.modules.get(top)) is None:
         return _missing_place(top)
@@ -129,7 +129,7 @@ def _place_of(top: str) -> Path | None:
 
 
 def _missing_place(top: str) -> Path | None:
-    """As `_place_of`, for a module that is not loaded."""
+    """As `place_of`, for a module that is not loaded."""
     try:
         spec = importlib.util.find_spec(top)
     except (ImportError, ValueError):
@@ -142,23 +142,33 @@ def _missing_place(top: str) -> Path | None:
 
 
 def _collect(folder: str) -> Sources:
+    main = getattr(sys.modules["__main__"], "__file__", None)
+    tops = {*own_modules.tops(), *_needed, *(_imports(Path(main)) if main else ())}
+    files, origins = files_of_modules(tops, place_of)
+    python = "{}.{}".format(*sys.version_info)
+    return pack(Manifest(folder, origins, [*own_path()], python), files)
+
+
+def files_of_modules(
+    tops: Iterable[str], find: Callable[[str], Path | None]
+) -> tuple[dict[str, Path], dict[str, str]]:
+    """Return the files of these top-level modules and of those that they import, and `Manifest.origins`.
+
+    `find` returns the place of a module; None if it is not the program's.
+    """
     files: dict[str, Path] = {}
     origins: dict[str, str] = {}
-    main = getattr(sys.modules["__main__"], "__file__", None)
-    left = {*own_modules.tops(), *_needed, *(_imports(Path(main)) if main else ())}
+    left, seen = {*tops}, set[str]()
     while left:
-        top = left.pop()
-        place = _place_of(top)
-        if top in origins or place is None:
+        seen.add(top := left.pop())
+        if (place := find(top)) is None:
             continue
         origins[top] = str(place.parent)
         found = {f"{place.name}/{file.relative_to(place).as_posix()}": file for file in _files_of(place)}
         files.update(found if place.is_dir() else {place.name: place})
         for file in found.values():
-            left.update(_imports(file))
-    python = "{}.{}".format(*sys.version_info)
-    manifest = Manifest(folder, dict(sorted(origins.items())), [*_own_path()], python)
-    return _pack(manifest, files)
+            left.update(_imports(file) - seen)
+    return files, dict(sorted(origins.items()))
 
 
 def _files_of(place: Path) -> list[Path]:
@@ -197,13 +207,15 @@ def _imported(tree: ast.AST) -> Iterator[str]:
             yield node.module
 
 
-def _own_path() -> Iterator[str]:
+def own_path() -> Iterator[str]:
+    """Yield the entries of `Manifest.path`."""
     for entry in dict.fromkeys(os.path.abspath(entry) for entry in sys.path):
         if os.path.isdir(entry) and not os.path.realpath(entry).startswith(_PYTHON):
             yield entry
 
 
-def _pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
+def pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
+    """Return the archive of files, given by their names in it. Raises BadMessageError, OSError."""
     buffer, digest = io.BytesIO(), hashlib.sha256()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
         # Two scripts are two programs, also if they have the same modules.

@@ -30,7 +30,13 @@ from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.dag_plans import Limits
-from ray_sched.core.catalog.function_settings import NO_SETTINGS, NO_TRAITS, checked
+from ray_sched.core.catalog.function_settings import (
+    NO_SETTINGS,
+    NO_TRAITS,
+    OUR_FUNCTION,
+    FunctionSettings,
+    checked,
+)
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     GENERATED_MARK,
@@ -45,6 +51,7 @@ from ray_sched.core.pins.events import Pin, pin_requests
 from ray_sched.core.stats.history import REQUEST, Ring
 from ray_sched.errors import (
     BadMessageError,
+    FunctionNotFoundError,
     NoResourcesError,
     NoSuchDagError,
     QueueFullError,
@@ -57,6 +64,7 @@ from ray_sched.observe.metrics import Histogram, Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.answer_forms import stored_key
+from ray_sched.wire.apps_pb2 import DeployedFunction
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +86,10 @@ class Catalog:
         self._lock = threading.Lock()
         self._kinds = tuple(config.kinds)
         self._settings_lock = threading.Lock()
+        self._deployed: Mapping[str, tuple[str, DeployedFunction]] = {}
+        """As `serve` has got them."""
+        self._stored_deployed: dict[str, DeployedFunction] = {}
+        self._switch_lock = threading.Lock()
         self._registry = Registry(
             Limits(
                 functions=config.scheduler.max_functions, dags=config.scheduler.max_dags, kinds=self._kinds
@@ -97,12 +109,14 @@ class Catalog:
     def create_function(self, function: cb.Function) -> None:
         """Store a function. The Ingress learns from the reply that its calls run new code from now on."""
         check_new_name("a function", function.name)
+        self._wait_until_loaded()  # it may be deployed
         if function.expires:  # its name depends on its content, so no executor has older code
             self._store.store_expiring(function.name, function.body)
             return
         if function.name.startswith(LASTING_PROGRAM):
             self._store.store_program(function.name, function.body)
             return
+        self._check_not_deployed(function.name)
         if function.kind and function.kind not in self._kinds:
             raise BadMessageError(kinds.unknown(function.kind, self._kinds))
         settings = checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
@@ -140,6 +154,10 @@ class Catalog:
     def _read_settings(self) -> None:
         with self._settings_lock:  # so that an older answer does not replace a newer one
             found, updates = (self._store.kinds(), self._store.settings()), self._updates
+            for name, (kind, function) in self._deployed.items():
+                found[0][name] = kind
+                # Each executor of a release has run the function's `setup`, so it needs no pins.
+                found[1][name] = FunctionSettings(function.batch_size, function.batch_wait_s)
             if found != (updates.kinds, updates.settings):
                 (updates.kinds, updates.settings), self._is_behind = found, True
 
@@ -156,7 +174,7 @@ class Catalog:
         try:
             self._wait_until_loaded()
             for function in dag.functions:
-                if not function.kind and not function.gpu:
+                if not function.kind and not function.gpu and function.name not in self._deployed:
                     function.kind = self._updates.kinds.get(function.name, "")
             if self._is_unchanged(dag, replicas, program) and replace:
                 return
@@ -236,7 +254,59 @@ class Catalog:
             unused.difference(function.name for function in besides.functions) if besides else unused
         )
 
+    # --- deployed functions ---
+
+    def serve(self, deployed: Mapping[str, tuple[str, DeployedFunction]], dropped: Iterable[str]) -> None:
+        """Send the calls of all deployed functions to these kinds of executors, with one update.
+
+        `dropped` are functions that only earlier releases have. May be called again after an error.
+        """
+        with self._switch_lock:
+            for name in filter(self._store.is_deployed, dropped):
+                self._erase_function(name)
+            with self._lock:
+                for name in deployed.keys() - self._deployed.keys():
+                    self._registry.add_function(name)
+                    self._updates.set_function(name, time.time_ns() // 1000)
+                    self._updates.set_traits(name, OUR_FUNCTION)
+            self._deployed = deployed
+            self._publish_all()
+            for name, (_, function) in deployed.items():
+                if self._stored_deployed.get(name) != function:
+                    self._store.store_deployed(function)
+                    self._stored_deployed[name] = function
+
+    def _check_not_deployed(self, name: str) -> None:
+        if (deployed := self._deployed.get(name)) is not None:
+            with self._switch_lock:  # after this, the client finds the function's mark in the store
+                raise BadMessageError(
+                    f"function {name!r} is deployed, in release {deployed[0]}: change it with `ray-sched "
+                    "deploy`, or remove its app"
+                )
+
     # --- delete ---
+
+    def remove_function(self, name: str) -> None:
+        """Remove a registered function. Raises FunctionNotFoundError, BadMessageError."""
+        self._check_not_deployed(name)
+        if is_private(name) or not self._store.has_function(name):
+            raise FunctionNotFoundError(
+                f"there is no app or function {name[:100]!r}: `ray-sched apps` and `status` list them"
+            )
+        with self._lock:
+            dags = self._registry.dags_with(name)
+        if dags:
+            raise BadMessageError(f"DAG {dags[0]!r} needs function {name!r}: delete the DAG first")
+        self._erase_function(name)
+        self._publish_all()
+
+    def _erase_function(self, name: str) -> None:
+        self._stored_deployed.pop(name, None)
+        self._store.erase_function(name)
+        with self._lock:
+            self._registry.remove_function(name)
+            self._updates.set_function(name, time.time_ns() // 1000)  # executors drop the loaded code
+        self._note(name, "function {} is removed")
 
     def delete_dag(self, name: str) -> None:
         """Delete a DAG and release its pins.
@@ -284,7 +354,7 @@ class Catalog:
 
     def load(self) -> None:
         """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
-        self._add_functions(self._store.functions())
+        self._add_indexed_functions()
         self._read_settings()
         if loaded := self._load_dags(self._store.read_dag_index()):
             log.info("dags=%d were read back from the key-value store", loaded)
@@ -438,6 +508,15 @@ class Catalog:
             wait([sent], self._answer_timeout_s)
             self._on_sent(sent)
 
+    def _publish_all(self) -> None:
+        """As `_publish`, with the present kinds and settings, and with the times of all registrations."""
+        self._read_settings()
+        if self.is_loaded.is_set():
+            with self._lock:
+                sent = self._ingress.ask("learn", self._updates.snapshot())
+            wait([sent], self._answer_timeout_s)
+            self._on_sent(sent)
+
     def _on_sent(self, sent: Future[Any]) -> None:
         if not sent.done() or sent.exception() is not None:
             self._is_behind = True
@@ -448,10 +527,15 @@ class Catalog:
     def list_functions(self, prefix: str = "") -> list[str]:
         """Return the names of the registered functions, including those of other schedulers."""
         try:
-            self._add_functions(self._store.functions())
+            self._add_indexed_functions()
         except RaySchedError as error:
             log.warning("the list of functions may be out of date: %s", error)
         return self.functions(prefix)
+
+    def _add_indexed_functions(self) -> None:
+        """The index still has the names of functions that were removed."""
+        new = [name for name in self._store.functions() if not self._registry.has_function(name)]
+        self._add_functions(self._store.stored_functions(new))
 
     def _add_functions(self, functions: Sequence[str]) -> None:
         """Take in functions that the store has."""

@@ -17,6 +17,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Final
 
+from ray_sched.client.options import OF_FUNCTIONS
+from ray_sched.client.uploads.forwarder import Forwarder
 from ray_sched.code.signatures import SIGNATURES, traits_in
 from ray_sched.config import Config
 from ray_sched.core.catalog.function_settings import (
@@ -28,12 +30,14 @@ from ray_sched.core.catalog.function_settings import (
     to_stored,
 )
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
+from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
+from ray_sched.wire.apps_pb2 import DeployedFunction
 from ray_sched.wire.codec import parse
 
 log = logging.getLogger(__name__)
@@ -52,6 +56,7 @@ class CatalogStore:
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         self._kvs = kvs
+        self._address = config.address
         self._max_name_bytes = config.constants.max_name_bytes
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
@@ -97,6 +102,26 @@ class CatalogStore:
             signature_key = SIGNATURES + function.name
             written[signature_key] = self._kvs.last_write(signature_key, function.signature.encode())
         self._kvs.put_many(written, replaces=True)
+
+    def store_deployed(self, function: DeployedFunction) -> None:
+        """Write what clients read of a deployed function. Its code is in its release."""
+        name = function.name
+        values = {DEPLOYED + name: b"1", OF_FUNCTIONS + name: function.options}
+        self._kvs.put_many({key: self._kvs.last_write(key, value) for key, value in values.items()})
+        body = Forwarder(self._address, name).body()
+        self.store_function(cb.Function(name=name, body=body, signature=function.signature), True)
+
+    def is_deployed(self, function: str) -> bool:
+        return bool(self._kvs.get_bytes(DEPLOYED + function))
+
+    def erase_function(self, name: str) -> None:
+        """Remove a function. Its name stays in the index, which can only grow."""
+        if name in self.kinds():
+            self.set_kind(name, "")
+        if name in self.settings():
+            self.set_settings(name, NO_SETTINGS)
+        for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED):
+            self._kvs.remove(prefix + name)
 
     def traits(self, functions: Sequence[str]) -> dict[str, Traits]:
         """Return the traits of public functions."""
@@ -175,9 +200,14 @@ class CatalogStore:
         return [name.removeprefix(FUNCTIONS) for name in names if name.startswith(FUNCTIONS)]
 
     def stored_functions(self, names: Collection[str]) -> list[str]:
-        return [
-            key.removeprefix(FUNCTIONS) for key in self._kvs.existing([FUNCTIONS + name for name in names])
-        ]
+        keys = [FUNCTIONS + name for name in names]
+        parts = (
+            keys[start : start + SIGNATURES_AT_ONCE] for start in range(0, len(keys), SIGNATURES_AT_ONCE)
+        )
+        return [key.removeprefix(FUNCTIONS) for part in parts for key in self._kvs.existing(part)]
+
+    def has_function(self, name: str) -> bool:
+        return FUNCTIONS + name != FUNCTION_INDEX and bool(self.stored_functions([name]))
 
     def has_all(self, keys: Collection[str]) -> bool:
         return not keys or len(self._kvs.existing(keys)) == len(keys)

@@ -12,7 +12,7 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any, Final
@@ -33,12 +33,14 @@ from ray_sched.cluster.messages import (
     Known,
     PinAnswered,
     PinResult,
+    ReleaseSupply,
     Send,
     SendsBlocked,
     SendsResumed,
     StatusReceived,
     Supply,
     SupplyOfKind,
+    WantedRelease,
     to_add_of,
 )
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
@@ -175,6 +177,11 @@ class PolicyActor:
         with self._lock:
             self._carry_out(self._pinning.reconcile(dags, creating, as_of, time.monotonic()))
         self._reservations.on_dags_known()
+
+    @ray.method(concurrency_group="events")
+    def run_releases(self, wanted: Mapping[str, WantedRelease]) -> Mapping[str, ReleaseSupply] | None:
+        """As `Executors.run_releases`."""
+        return self._executors.run_releases(wanted)
 
     def known(self) -> Known | None:
         """Return the executors' statuses and cached keys for a restarted Ingress; None before they

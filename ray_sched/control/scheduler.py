@@ -1,4 +1,4 @@
-"""The Scheduler actor, which owns the functions and DAGs of a group.
+"""The Scheduler actor, which owns the functions, DAGs and apps of a group.
 
 The Ingress forwards the requests of clients to it (`request_function` etc.). `catalog.py` does the work. It
 waits in the caller's thread. Python programs can also call the actor through its handle: see
@@ -15,10 +15,13 @@ import os
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 import ray
 
+from ray_sched.client.uploads.deployments import release_in
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
@@ -26,6 +29,7 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.handle import HandleRequest
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
+from ray_sched.control.apps import Apps
 from ray_sched.control.catalog import Catalog
 from ray_sched.control.handle_methods import HandleMethods
 from ray_sched.core.catalog.updates import Update
@@ -35,12 +39,13 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
+from ray_sched.wire.apps_pb2 import AppRequest
 from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
 
 log = logging.getLogger(__name__)
 
 LOAD_RETRY_S: Final = 1.0
-_THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8}
+_THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
 """For each kind of request."""
 MAX_HANDLE_CALLS: Final = 1_000_000
 """Open calls through the actor handle. Further ones wait in Ray."""
@@ -64,6 +69,7 @@ class SchedulerActor:
         self._config = config
         self._kvs = KvsClient.of_group(config)
         self._catalog = Catalog(config, self._kvs)
+        self._apps = Apps(config, self._kvs, self._catalog)
         self._ingress = ActorClient(config.group_name, names.INGRESS)
         self._handle = HandleMethods(config, self._kvs)
         self._requests = Threads("scheduler", _THREADS)
@@ -76,11 +82,14 @@ class SchedulerActor:
     def _run(self) -> None:
         while not self._catalog.is_loaded.is_set():
             try:
+                self._apps.load()
                 self._catalog.load()
             except RaySchedError as error:
                 log.warning("waiting for the key-value store: %s", error)
                 if self._stopping.wait(LOAD_RETRY_S):
                     return
+        run_apps = partial(self._apps.run, self._stopping)
+        threading.Thread(target=run_or_exit, args=(run_apps,), name="apps", daemon=True).start()
         next_sync = 0.0
         while True:
             self._catalog.publish_if_behind()
@@ -117,6 +126,10 @@ class SchedulerActor:
     async def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("deletes", self._handle_request, port, body, deadline, request)
 
+    @ray.method(concurrency_group="apps")
+    async def request_apps(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("apps", self._handle_request, port, body, deadline, request)
+
     def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
         """`request` is the request's id. After `deadline` (seconds of the monotonic clock) the Ingress has
         already refused it, so it must have no effect."""
@@ -149,6 +162,8 @@ class SchedulerActor:
             self._catalog.create_dag(dag, replicas, replace)
         elif port == ports.DAG_DELETE:
             self._catalog.delete_dag(parse_text("DAG name", body))
+        elif port == ports.FUNCTION_CALL:
+            return Reply(self._apps.carry_out(parse(AppRequest, body)).SerializeToString())
         else:
             raise BadMessageError(f"port {port} takes no requests")
         return OK
@@ -200,6 +215,9 @@ class SchedulerActor:
         return {
             "pid": os.getpid(),
             "functions": self._catalog.functions(),
+            "apps": [
+                {**asdict(release_in(each)), "created_at": each.created_at} for each in self._apps.shown()
+            ],
             "dags": {
                 name: {
                     "functions": [function.name for function in dag.functions],

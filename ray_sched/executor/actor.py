@@ -18,11 +18,12 @@ from ray_sched.cluster.messages import ExecutorInfo
 from ray_sched.cluster.names import executor_role
 from ray_sched.code import process_objects
 from ray_sched.config import Config
+from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.executor.process import child_processes, event_loops, memory_guard
 from ray_sched.journal.runtime_folder import runtime_folder
-from ray_sched.wire.kinds import CPU
+from ray_sched.wire.kinds import CPU, is_release
 from ray_sched.wire.ports import FIRST_PLACED
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,9 @@ class ExecutorActor:
     def __init__(self, config: Config, tid: int, kind: str = CPU, ip: str = "") -> None:
         self._config = config
         self._started_at = time.time()
-        self._ending = threading.Event()
+        self._is_ending = False
+        self._release = ReleaseLoad() if is_release(kind) else None
+        self._changed = threading.Condition()
         ip = ip or ray.util.get_node_ip_address()
         prepare_hot_process(config, executor_role(ip, tid))
         self._server = ExecutorServer(
@@ -51,6 +54,7 @@ class ExecutorActor:
             ip=ip,
             on_stuck=exit_for_restart,
             on_departed=self._leave,
+            on_release=self._on_release,
             owns_process=not local_mode.is_on(),
         )
         self._has_begun = False
@@ -62,7 +66,6 @@ class ExecutorActor:
         Policy may end it, because no call can be lost."""
         if not self._has_begun:
             self._server.start()
-            self._has_begun = True
             process_objects.watch()
             if not local_mode.is_on():
                 child_processes.prepare()
@@ -72,14 +75,24 @@ class ExecutorActor:
                     target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True
                 ).start()
             freeze_loaded_objects()
+            self._has_begun = True
+            self._server.load_release()
 
     @ray.method(concurrency_group="watch")
-    def watch(self, seconds: float) -> ExecutorInfo:
-        """Return after this time, or when this executor ends."""
-        self._ending.wait(seconds)
+    def watch(self, seconds: float, phase: ReleasePhase | None = None) -> ExecutorInfo:
+        """Return after this time, when this executor ends, or when its release is not in this phase."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._is_ending or (self._release and self._release.phase) is not phase, seconds
+            )
         server, node = self._server, ray.get_runtime_context().get_node_id()
         idle_s = server.idle_s if self._has_begun else 0.0
-        return ExecutorInfo((server.ip, server.tid), node, os.getpid(), server.kind, idle_s)
+        return ExecutorInfo((server.ip, server.tid), node, os.getpid(), server.kind, idle_s, self._release)
+
+    def _on_release(self, release: ReleaseLoad) -> None:
+        with self._changed:
+            self._release = release
+            self._changed.notify_all()
 
     def ready(self) -> dict[str, Any]:
         """Return the executor's role, address and type."""
@@ -114,7 +127,9 @@ class ExecutorActor:
 
     def stop(self) -> None:
         """Close the ports. May be called again."""
-        self._ending.set()
+        with self._changed:
+            self._is_ending = True
+            self._changed.notify_all()
         self._server.stop()
         if not local_mode.is_on():  # Ray kills this process, and its machine may get no other executor
             shared_files.remove_own()

@@ -21,15 +21,17 @@ from typing import Any, Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.catalog.releases import ReleaseLoad, table_key
 from ray_sched.core.executing.events import DepartArrived
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
+from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
 from ray_sched.observe.logs import entry_logger
-from ray_sched.wire.kinds import CPU
+from ray_sched.wire.kinds import CPU, is_release
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +47,7 @@ class ExecutorServer:
             default the process exits with status 1, and has to be started again.
         on_departed: Called in the run thread when a departing executor has finished. `stop` is still
             necessary.
+        on_release: Called in the run thread when an app's executor enters another phase.
         owns_process: Whether programs may change the process's modules, paths and working directory.
             Otherwise functions use those of this process.
     """
@@ -58,6 +61,7 @@ class ExecutorServer:
         ip: str | None = None,
         on_stuck: Callable[[], None] = lambda: os._exit(1),
         on_departed: Callable[[], None] = lambda: None,
+        on_release: Callable[[ReleaseLoad], None] = lambda release: None,
         owns_process: bool = False,
     ) -> None:
         self.ip = ip or config.host
@@ -69,6 +73,8 @@ class ExecutorServer:
         self._on_stuck = on_stuck
         self._on_departed = on_departed
         self._owns_process = owns_process
+        key = table_key(config.kvs.host, config.group_name)
+        self._release = LoadedRelease(kind, key, on_release) if is_release(kind) else None
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
@@ -77,7 +83,7 @@ class ExecutorServer:
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
         self._parts = parts = Components(
-            self._config, self.ip, self.tid, self.kind, self.history, self._owns_process
+            self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release
         )
         self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
@@ -85,6 +91,11 @@ class ExecutorServer:
             thread = threading.Thread(target=target, name=f"executor-{self.tid}-{name}", daemon=True)
             self._threads.append(thread)
             thread.start()
+
+    def load_release(self) -> None:
+        """Let an app's executor run the user's code. It takes no calls until that is done."""
+        if self._release is not None:
+            self._release.may_load.set()
 
     def status(self) -> dict[str, Any]:
         """Return its address, its functions, what it is doing, and its counters."""
@@ -134,7 +145,14 @@ class ExecutorServer:
     def idle_s(self) -> float:
         """Seconds since the executor last had work."""
         queue, reports = self._parts.queue, self._parts.reports
-        if queue.queued or queue.waiting or reports.utilization.working or self._parts.async_calls.all:
+        is_loading = self._release is not None and not self._release.functions
+        if (
+            is_loading
+            or queue.queued
+            or queue.waiting
+            or reports.utilization.working
+            or self._parts.async_calls.all
+        ):
             return 0.0
         return time.monotonic() - max(self._run_thread.last_work, self._parts.async_calls.ended_at)
 

@@ -17,6 +17,7 @@ from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import PREFIX, Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
@@ -96,7 +97,14 @@ class Components:
     """
 
     def __init__(
-        self, config: Config, ip: str, tid: int, kind: str, history: History, owns_process: bool
+        self,
+        config: Config,
+        ip: str,
+        tid: int,
+        kind: str,
+        history: History,
+        owns_process: bool,
+        release: LoadedRelease | None = None,
     ) -> None:
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")
@@ -106,6 +114,7 @@ class Components:
         self.config = config
         self.place = f"{ip}:{tid}"
         self.history = history
+        self.release = release
         self.lock = threading.Lock()
         self.unlocked = Unlocked(self.lock)
         self.stopping = threading.Event()
@@ -162,6 +171,7 @@ class Components:
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()
         self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
+        self.reports.running = release is None  # it gets no calls until the release is loaded
         self.original_answers = OriginalAnswers(
             config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )

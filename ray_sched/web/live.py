@@ -129,6 +129,7 @@ class Live:
                 _executor(executor, status.get(names.executor_role(executor["ip"], executor["tid"]), {}))
                 for executor in ingress.get("executors", [])
             ],
+            "apps": scheduler.get("apps", []),
             "supply": policy.get("supply", {}),
             "functions": [
                 {"name": name, "signature": signatures.get(name, {}).get("text", "")}

@@ -47,6 +47,19 @@ export interface Dag extends Rates {
   pinned_on: Record<string, string[]>;
 }
 
+export interface Release {
+  app: string;
+  number: number;
+  state: "starting" | "serving" | "draining" | "retired" | "failed";
+  created_at: number;
+  executors: number;
+  modules: string[];
+  /** Only their names. */
+  variables: string[];
+  copy_of: number | null;
+  error: string;
+}
+
 export interface Live {
   time: number;
   group: string;
@@ -61,6 +74,7 @@ export interface Live {
   supply: Record<string, Supply>;
   functions: FunctionInfo[];
   dags: Dag[];
+  apps: Release[];
 }
 
 export interface Call {

@@ -1,4 +1,5 @@
 import type { Executor, Live } from "./api";
+import { AppTable } from "./apps";
 import { CallTable } from "./calls";
 import { Chart, type Line } from "./chart";
 import { FirstFunction } from "./examples";
@@ -58,6 +59,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           ))}
         </ul>
       </section>
+      <AppTable releases={live.apps} />
       <Figures
         title="Limits"
         head={["Limit", "In use", "Waiting"]}

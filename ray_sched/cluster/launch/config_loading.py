@@ -25,6 +25,7 @@ from typing import Any, Final, NoReturn
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes
 from ray_sched.config import Config, Constants, KindConfig
+from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import ConfigError
 from ray_sched.wire.kinds import CPU, GPU
 from ray_sched.wire.ports import FIRST_PLACED
@@ -208,7 +209,7 @@ def _converted(field: Field, value: Any, source: str) -> Any:
         if typing.get_origin(field.type) is Mapping:
             return _mapping(value)
         if field.kind == "size":
-            return _size(value)
+            return bytes_in(value)
         if typing.get_origin(field.type) is not tuple:
             return _checked(field, _parsed(field.type, value))
         items = value.split(",") if isinstance(value, str) else value
@@ -229,14 +230,6 @@ def _mapping(value: Any) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise ValueError("names with their values")
     return found
-
-
-def _size(value: Any) -> int:
-    found = re.fullmatch(r"(\d+\.?\d*(?:e\+?\d\d?)?) ?(?:([kmgt])(i?))?b?", str(value).strip().lower())
-    if found is None:
-        raise ValueError("a number of bytes, or a size such as 500MB or 16GiB")
-    number, prefix, is_binary = found.groups()
-    return int(Decimal(number) * (1024 if is_binary else 1000) ** " kmgt".index(prefix or " "))
 
 
 def _kind(name: str, given: Any, source: str) -> KindConfig:

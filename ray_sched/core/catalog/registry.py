@@ -88,6 +88,15 @@ class Registry:
         if len(self._functions) < self._limits.functions:
             self._functions.add(name)
 
+    def remove_function(self, name: str) -> None:
+        self._functions.discard(name)
+
+    def dags_with(self, function: str) -> list[str]:
+        """Return the DAGs that have a function."""
+        return sorted(
+            name for name, dag in self._dags.items() if any(each.name == function for each in dag.functions)
+        )
+
     def functions(self, prefix: str = "") -> list[str]:
         return sorted(name for name in self._functions if name.startswith(prefix))
 

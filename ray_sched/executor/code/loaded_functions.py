@@ -48,6 +48,8 @@ UNPINNED_BYTES: Final = 1 << 28
 """The same for their size. The latest one is always kept."""
 IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
+LAST_CODE: Final = 2**64
+"""A time of registration that no call has."""
 
 
 class LoadError(RaySchedError):
@@ -112,8 +114,9 @@ class Functions:
         """The same for a `setup`. Other functions may be loaded while it runs."""
 
     def names(self) -> list[str]:
-        """Return the loaded functions."""
-        return [*self._pinned.copy(), *self._others.copy()]
+        """Return the functions that were loaded from the store."""
+        pinned = [name for name, loaded in self._pinned.copy().items() if loaded.code != LAST_CODE]
+        return [*pinned, *self._others.copy()]
 
     def is_stale(self, name: str, body: bytes) -> bool:
         """Return whether the function is loaded with another body than this. One with `setup` has another
@@ -153,6 +156,15 @@ class Functions:
         self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
+
+    def deploy(self, functions: Mapping[str, Callable[..., Any]]) -> None:
+        """Keep the functions of a release for good. No registration replaces them."""
+        assert self._programs is not None
+        for name, call in functions.items():
+            is_usual = not hasattr(call, "is_async")
+            self._pinned[name] = _Loaded(
+                b"", call, self._programs.current, LAST_CODE, self._library, is_usual=is_usual
+            )
 
     def is_usual(self, name: str, code: int) -> bool:
         """Return whether a function is loaded, and neither async nor a generator."""

@@ -37,6 +37,7 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.running import RunningFunctions
@@ -89,6 +90,7 @@ class RunThread:
         self._reports.open_runs = self._open_runs
         parts.async_calls.is_busy = lambda: self.running.is_busy
         self._history = parts.history
+        self._release = parts.release
         self._receiving = 0
         """Threads that receive messages."""
         self._next_tick = time.monotonic() + TICK_S
@@ -102,6 +104,8 @@ class RunThread:
         try:
             with parts.lock:
                 self._answer_previous_calls()
+                if self._release is not None:
+                    self._load_release(self._release)
                 self._work_while(lambda: True)
         finally:
             if not self.is_abandoned:
@@ -118,6 +122,34 @@ class RunThread:
         parts.endings.runs.restore(saved_runs.take(parts.runs_path))
         self.counts["recovered"] = parts.recovered + parts.original_answers.executor_died(parts.previous_end)
         self._reports.status()
+
+    def _load_release(self, release: LoadedRelease) -> None:
+        """This thread does it, because a `setup` may open connections that belong to their thread."""
+        parts = self._parts
+        assert parts.programs is not None
+        setup = self.running.begin_setup(release.kind)
+        caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
+        try:
+            is_ready = nesting.run(
+                caller, partial(release.load, parts.kvs.get_bytes, parts.programs, parts.unlocked)
+            )
+        finally:
+            self.running.end(setup)
+        if is_ready:
+            parts.functions.deploy(release.functions)
+            self._reports.running = not self._queue.departing
+            self._reports.status()
+        self.last_work = time.monotonic()
+
+    def _is_worn(self, run: Run) -> bool:
+        """Count the calls of an app's executor. If it has to be replaced, let it leave and return True."""
+        if self._release is None:
+            return False
+        if not self._release.is_worn:
+            self._release.count(len(run.requests))
+            if self._release.is_worn:
+                self._handle(DepartArrived())
+        return self._release.is_worn
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
@@ -295,7 +327,8 @@ class RunThread:
     def _run(self, run: Run) -> None:
         """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
-        if first.header.pin and first.header.pin not in self._reports.functions:  # it was just unpinned
+        was_unpinned = first.header.pin and first.header.pin not in self._reports.functions
+        if was_unpinned or (self._release is not None and self._release.is_worn):
             for request in run.requests:
                 self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
             return
@@ -335,11 +368,13 @@ class RunThread:
                 ended = parts.runner.run(run, function)
             finally:
                 running.end(function)
+            is_worn = self._is_worn(run)
             if first.owner is None or run.batched or not ended[0]:
                 self._handle(Finished(run, ended))
                 return all(ended)
             if (
                 is_long
+                or is_worn
                 or load.is_due
                 or running.all
                 or load.async_depth

@@ -13,13 +13,13 @@ EXECUTOR = """
 import csv, decimal, gc, io, logging, os, random, socket, sys, tempfile, threading, time, warnings
 from pathlib import Path
 import numpy as np
-from ray_sched.code.sources import Manifest, _pack
+from ray_sched.code.sources import Manifest, pack
 from ray_sched.executor.code.program_modules import PYTHON, LoadedPrograms
 from ray_sched.wire import cloudburst_pb2 as cb
 
 programs = LoadedPrograms(Path("programs").absolute(), lambda name: b"")
 first, second = [
-    programs.of(cb.Value(sources=_pack(Manifest(os.getcwd(), {}, [name], PYTHON), {}).archive))
+    programs.of(cb.Value(sources=pack(Manifest(os.getcwd(), {}, [name], PYTHON), {}).archive))
     for name in "ab"
 ]
 """

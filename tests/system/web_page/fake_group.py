@@ -29,6 +29,17 @@ from tests.system.web_page.functions import DAG, DAG_FUNCTIONS, DAG_LINKS, FUNCT
 
 STATIC = Path(__file__).parents[3] / "ray_sched/web/static"
 EXECUTORS = {f"127.0.0.1:{number}": "GPU" if number == 5 else "CPU" for number in range(6)}
+_RELEASE = {
+    "app": "shop",
+    "created_at": 1.79e9,
+    "modules": ["shop.tasks"],
+    "variables": ["DATABASE_URL"],
+    "copy_of": None,
+}
+APPS = [
+    _RELEASE | {"number": 7, "state": "serving", "executors": 2, "error": ""},
+    _RELEASE | {"number": 8, "state": "failed", "executors": 0, "error": "Traceback ...\nKeyError: 'VAT'"},
+]
 PINS = {"words": [0, 1], "longest": [1], "count": [2], "report": [3]}
 TRAFFIC = (
     ("square", [12]),
@@ -131,6 +142,7 @@ class Group:
             "limits": [],
             "locks": [],
             "results": [],
+            "apps": APPS if self.functions else [],
             "rates": rates(at, 40 if self.functions else 0),
             "supply": {"CPU": {"wanted": 6, "there": 5, "starting": 1, "why": "calls need 6"}},
             "executors": [

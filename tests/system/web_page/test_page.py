@@ -161,3 +161,12 @@ def test_a_call_shows_its_next_attempt(page: Page, client: Client) -> None:
     expect(page.get_by_text(re.compile(r"attempt \d+ begins at"))).to_be_visible()
     expect(page.get_by_role("alert")).to_contain_text("KeyError")
     assert future.cancel(force=True)
+
+
+def test_the_releases_of_apps_are_listed_with_their_errors(browser: Browser, fake_address: str) -> None:
+    with browser.new_page() as page:
+        page.goto(fake_address)
+        rows = page.get_by_label("Apps").get_by_role("row")
+        expect(rows).to_contain_text(["Release", "failedshop 8", "servingshop 7"])
+        rows.locator("summary").click()
+        expect(rows.locator("pre")).to_contain_text("Traceback")

@@ -1,0 +1,50 @@
+"""What the commands share: options, settings, and the connection to a group."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from ray_sched.cluster.launch import config_loading
+from ray_sched.config import Config
+
+_SETTINGS: Final = {
+    "host": "host",
+    "executors": "executor.count",
+    "policy": "policy.name",
+    "kvs": "kvs.host",
+    "kvs_path": "kvs.path",
+    "mgmt": "mgmt",
+    "layout": "layout",
+    "address": "ray_address",
+    "web_host": "web.host",
+    "no_web": "web.port",
+}
+"""The setting of each option."""
+_CONNECT_S: Final = 5.0
+
+host_option = click.option("--host", metavar="HOST", help="Address of the group.  [default: 127.0.0.1]")
+keys_option = click.option(
+    "--keys",
+    metavar="FOLDER",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Your keys, if the group requires them.",
+)
+
+
+def load_config(file: str | None = None, **options: Any) -> Config:
+    given = {
+        _SETTINGS[name]: (f"--{name.replace('_', '-')}", value)
+        for name, value in options.items()
+        if value is not None
+    }
+    return config_loading.load(file, os.environ, given)
+
+
+def connect_to(host: str | None, keys: Path | None, timeout_s: float = _CONNECT_S) -> Any:
+    import ray_sched
+
+    return ray_sched.connect(load_config(host=host).host, timeout_s=min(timeout_s, _CONNECT_S), keys=keys)

@@ -1,0 +1,211 @@
+"""`Client.deploy`, `rollback`, `remove` and `apps`. The Scheduler does the work: see `control/apps.py`."""
+
+from __future__ import annotations
+
+import builtins
+import logging
+import os
+import time
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Final
+
+from ray_sched.client.session import Session
+from ray_sched.client.transport.replies import response_in
+from ray_sched.code import project
+from ray_sched.config.sizes import bytes_in
+from ray_sched.core.catalog import releases
+from ray_sched.core.catalog.registry import EXPIRES_S
+from ray_sched.errors import BadMessageError, DeployError, NoResourcesError, NotRunningError, TimedOutError
+from ray_sched.wire import kinds, message_types, ports
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseSettings
+from ray_sched.wire.codec import check_name, parse
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 0.05
+OUTAGE_S: Final = 120.0
+"""A deployment waits so long for a group that does not answer. Its actors may be restarting."""
+REPLY_S: Final = 5.0
+"""After this time, a request that may be repeated is sent again."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """A release of an [app](apps.md)."""
+
+    app: str
+    number: int
+    state: str
+    """"starting", "serving", "draining", "retired" or "failed"."""
+    created_at: datetime
+    executors: int
+    """How many of its executors are ready."""
+    modules: tuple[str, ...]
+    functions: tuple[str, ...]
+    """The names of its functions, while it serves or drains."""
+    variables: tuple[str, ...]
+    """The names of its variables of the environment."""
+    copy_of: int | None
+    """The release to which a rollback went with this one."""
+    error: str
+    """Why it has failed. For a release that serves: why its latest executor did not get ready."""
+
+
+def release_in(message: AppRelease) -> Release:
+    return Release(
+        message.app,
+        message.number,
+        AppRelease.State.Name(message.state).lower(),
+        datetime.fromtimestamp(message.created_at, timezone.utc),
+        message.executors,
+        tuple(message.settings.modules),
+        tuple(function.name for function in message.functions),
+        tuple(sorted(message.settings.env)),
+        message.copy_of or None,
+        message.error,
+    )
+
+
+class Deployments(Session):
+    """Base class of `Client`."""
+
+    def deploy(
+        self,
+        *modules: str,
+        app: str | None = None,
+        env: Mapping[str, str] | None = None,
+        setup: str | None = None,
+        executors: tuple[int, int | None] = (1, None),
+        kind: str = kinds.CPU,
+        max_calls: int | None = None,
+        max_memory: int | str | None = None,
+        folder: str | os.PathLike[str] = ".",
+        timeout_s: float = 600.0,
+    ) -> Release:
+        """Make a new release of an [app](apps.md), and return it when it serves.
+
+        Args:
+            *modules: The names of the modules that have the app's functions.
+            app: The app's name. Default: the top package of the first module.
+            env: Variables of the environment for its executors.
+            setup: "MODULE:FUNCTION". Each executor calls it before it imports the modules.
+            executors: The least and the most executors. None: as many as the kind allows.
+            kind: The [kind of executor](kinds.md) that says what each of them needs.
+            max_calls: An executor is replaced after so many calls.
+            max_memory: An executor is replaced when it uses more after a call: bytes, or a size like "2GB".
+            folder: The project's folder.
+            timeout_s: Seconds that an executor has to get ready.
+
+        Raises:
+            DeployError: The release did not get ready. The earlier one still serves.
+            BadMessageError: A value is not allowed.
+        """
+        try:
+            settings = ReleaseSettings(
+                modules=modules,
+                setup=setup,
+                env=env,
+                kind=kind,
+                min_executors=executors[0],
+                max_executors=_limit("the most executors", executors[1]),
+                max_calls=_limit("max_calls", max_calls),
+                max_memory=_limit("max_memory", None if max_memory is None else bytes_in(max_memory)),
+                timeout_s=timeout_s,
+            )
+        except (TypeError, ValueError, IndexError) as error:
+            raise BadMessageError(f"deploy has got a value that is not allowed: {error}") from None
+        releases.check_settings(settings)
+        name = modules[0].partition(".")[0] if app is None else app
+        releases.check_app(name)
+        self._check_has_apps()
+        hints = [settings.setup.partition(":")[0], *settings.env.values()]
+        request = AppRequest(action=AppRequest.DEPLOY, name=name, id=uuid.uuid4().hex, settings=settings)
+        files = project.pack(Path(os.path.abspath(folder)), modules, hints)
+        self._kvs.put_expiring(releases.UPLOADS + request.id, files, EXPIRES_S)
+        return self._release_of(request)
+
+    def rollback(self, app: str, to: int | None = None) -> Release:
+        """Make a new release with the files and settings of an earlier one, and return it when it serves.
+
+        Args:
+            app: The app's name.
+            to: The number of a retired release. Default: the one that served before the present one.
+
+        Raises:
+            RefusedError: The app, or that release, does not exist.
+            DeployError: The release did not get ready. The present one still serves.
+        """
+        releases.check_app(app)
+        number = _limit("the number of a release", to)
+        return self._release_of(
+            AppRequest(action=AppRequest.ROLLBACK, name=app, id=uuid.uuid4().hex, number=number)
+        )
+
+    def remove(self, name: str) -> None:
+        """Remove an app with its functions and releases, or a registered function. Running calls finish.
+
+        Raises:
+            FunctionNotFoundError: No app and no function has this name.
+            RefusedError: The function belongs to an app, or a DAG needs it.
+        """
+        request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
+        self._ask_for_apps(request, self._timeout_s)
+        self.calls.renewals.by_name.pop(name, None)
+
+    def apps(self) -> builtins.list[Release]:
+        """Return the releases that the group keeps, by app and number."""
+        found = self._ask_for_apps(AppRequest(), self._timeout_s)
+        return sorted(map(release_in, found), key=lambda release: (release.app, release.number))
+
+    def _release_of(self, request: AppRequest) -> Release:
+        """Send a request that makes a release, and wait until that serves."""
+        found, note = self._ask_patiently(request), ""
+        while True:
+            release = next((each for each in found if each.request == request.id), None)
+            if release is None:
+                raise DeployError(f"app {request.name!r} was removed before its release was ready")
+            if release.state == releases.FAILED:
+                raise DeployError(f"release {release.number} of {release.app} has failed:\n{release.error}")
+            if release.state != releases.STARTING:
+                return release_in(release)
+            if release.note not in ("", note):
+                note = release.note
+                log.warning("release %d of %s: %s", release.number, release.app, note)
+            time.sleep(POLL_S)
+            found = self._ask_patiently(AppRequest(name=request.name))
+
+    def _ask_patiently(self, request: AppRequest) -> builtins.list[AppRelease]:
+        deadline = time.monotonic() + OUTAGE_S
+        while True:
+            try:
+                return self._ask_for_apps(request, REPLY_S)
+            except (TimedOutError, NoResourcesError, NotRunningError):
+                if time.monotonic() >= deadline or self._connection.is_closed:
+                    raise
+            time.sleep(POLL_S)
+
+    def _ask_for_apps(self, request: AppRequest, timeout_s: float) -> builtins.list[AppRelease]:
+        self._check_has_apps()
+        what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
+        parts = [request.SerializeToString(), message_types.APPS]
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        if len(reply) == 1:
+            raise BadMessageError("this group has an earlier version of ray_sched: upgrade it for apps")
+        if reply[1]:
+            response_in(reply, what)
+        return [*parse(AppReleases, reply[0]).releases]
+
+    def _check_has_apps(self) -> None:
+        if self.is_original:
+            raise BadMessageError("an original scheduler has no apps: use `ray-sched up`")
+
+
+def _limit(what: str, value: int | None) -> int:
+    """Return a positive number, or 0 for None. Raises BadMessageError."""
+    if value is not None and (type(value) is not int or not 0 < value < 2**63):
+        raise BadMessageError(f"{what} is {value!r}: give a whole number above 0")
+    return value or 0

@@ -1,0 +1,23 @@
+"""The functions that `ray_sched.function` declares while an executor imports a release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+class Declared(NamedTuple):
+    module: str
+    function: Any
+    call: Callable[..., Any]
+    """The function as executors call it."""
+    options: bytes
+    """The serialized `CallOptions` of its decorator."""
+    kind: str
+    """The kind of executor that it asks for."""
+
+
+collected: dict[str, Declared] | None = None
+"""By name. None unless this process imports a release now."""
+deployed: frozenset[str] = frozenset()
+"""The functions of the release that this process runs."""

@@ -1,0 +1,218 @@
+"""The releases of all apps, and their states.
+
+    starting --> serving --> draining --> retired
+        '--> failed
+
+1. An app has at most one release that starts, and one that serves. A later deployment fails an earlier one
+   that still starts.
+2. The table is one value in the store. So a switch is one write, and a kill leaves either release serving.
+3. A rollback is a new release with the files and settings of an earlier one.
+4. A function belongs to one app.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+from ray_sched.core.catalog.function_settings import MAX_REPLICAS
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import kinds
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction, ReleaseSettings
+from ray_sched.wire.codec import parse
+
+FILES: Final = "ray_sched/releases/files/"
+"""The beginning of the keys of source files."""
+UPLOADS: Final = "ray_sched/releases/upload/"
+"""The same for those that a client has written for a request. They expire."""
+DEPLOYED: Final = "ray_sched/deployed/"
+"""The beginning of the keys that mark deployed functions, before a function's name."""
+KEPT: Final = 5
+"""Retired releases that an app keeps, and also failed ones."""
+
+STARTING: Final = AppRelease.STARTING
+SERVING: Final = AppRelease.SERVING
+DRAINING: Final = AppRelease.DRAINING
+RETIRED: Final = AppRelease.RETIRED
+FAILED: Final = AppRelease.FAILED
+MOVES: Final = {STARTING: (SERVING, FAILED), SERVING: (DRAINING,), DRAINING: (RETIRED,)}
+
+
+class ReleasePhase(enum.Enum):
+    """The state of one executor of a release."""
+
+    LOADING = "loading"
+    READY = "ready"
+    BROKEN = "broken"
+    """The release could not be loaded."""
+    WORN = "worn"
+    """The executor has reached `max_calls` or `max_memory`, and leaves."""
+
+
+class ReleaseLoad(NamedTuple):
+    """What an executor reports about its release."""
+
+    phase: ReleasePhase = ReleasePhase.LOADING
+    functions: tuple[bytes, ...] = ()
+    """Serialized `DeployedFunction`s."""
+    error: str = ""
+
+
+def table_key(store: str, group: str) -> str:
+    """Return the key of a group's releases. `store` is the setting `kvs.host`."""
+    return "ray_sched/apps" if store == "embedded" else f"ray_sched/apps/{group}"
+
+
+def kind_of(release: AppRelease) -> str:
+    """Return the kind of a release's executors."""
+    return kinds.of_release(release.app, release.number)
+
+
+def check_app(app: str) -> None:
+    """Raise BadMessageError if an app cannot have this name."""
+    if not re.fullmatch(r"\w[\w.-]{0,62}", app):
+        raise BadMessageError(
+            f"an app cannot have the name {app[:100]!r}: use up to 63 letters, digits, dots and dashes"
+        )
+
+
+def check_settings(settings: ReleaseSettings) -> None:
+    """Raise BadMessageError for settings that no group allows."""
+    if not settings.modules:
+        raise BadMessageError("name the modules that have the app's functions, such as shop.tasks")
+    for module in settings.modules:
+        if not _is_dotted(module):
+            raise BadMessageError(f"{module[:100]!r} is not a module: write it as in an import, shop.tasks")
+    module, _, function = settings.setup.partition(":")
+    if settings.setup and not (_is_dotted(module) and _is_dotted(function)):
+        raise BadMessageError(f"setup is {settings.setup[:100]!r}: give MODULE:FUNCTION, as in django:setup")
+    for name, value in settings.env.items():
+        if not name or "=" in name or "\0" in name + value:
+            raise BadMessageError("a variable needs a name without '=', and cannot contain a null character")
+    if not settings.min_executors <= (settings.max_executors or MAX_REPLICAS) <= MAX_REPLICAS:
+        raise BadMessageError(f"executors: the minimum cannot exceed the maximum, nor that {MAX_REPLICAS}")
+    if not 0 < settings.timeout_s < math.inf:
+        raise BadMessageError("timeout_s must be a positive number of seconds")
+
+
+def _is_dotted(name: str) -> bool:
+    return all(part.isidentifier() for part in name.split("."))
+
+
+class ReleaseTable:
+    """Raises BadMessageError if `stored` is no table."""
+
+    def __init__(self, stored: bytes | None = None) -> None:
+        self.all: list[AppRelease] = [*parse(AppReleases, stored or b"").releases]
+        """The oldest first."""
+
+    def serialized(self) -> bytes:
+        return AppReleases(releases=self.all).SerializeToString(deterministic=True)
+
+    def of(self, app: str, *states: int) -> list[AppRelease]:
+        """Return the releases of an app: all, or those in these states."""
+        return [each for each in self.all if each.app == app and (not states or each.state in states)]
+
+    def in_state(self, *states: int) -> list[AppRelease]:
+        return [each for each in self.all if each.state in states]
+
+    def serving(self, app: str) -> AppRelease | None:
+        return next(iter(self.of(app, SERVING)), None)
+
+    def has_app(self, app: str) -> bool:
+        return any(not each.is_removed for each in self.of(app))
+
+    def has_request(self, id: str) -> bool:
+        return any(each.request == id for each in self.all)
+
+    def functions(self, state: int) -> Iterator[tuple[AppRelease, DeployedFunction]]:
+        for release in self.in_state(state):
+            yield from ((release, function) for function in release.functions)
+
+    # --- requests ---
+
+    def deploy(self, request: AppRequest, now: float) -> AppRelease:
+        """Add a release that starts. `now` is Unix time."""
+        app, serving = request.name, self.serving(request.name)
+        release = AppRelease(
+            app=app,
+            number=max((each.number for each in self.of(app)), default=0) + 1,
+            settings=request.settings,
+            files=FILES + request.id,
+            request=request.id,
+            created_at=now,
+            previous=serving.number if serving else 0,
+        )
+        for earlier in self.of(app, STARTING):
+            self.fail(earlier, f"release {release.number} was deployed before this one was ready")
+        self.all.append(release)
+        return release
+
+    def roll_back(self, request: AppRequest, now: float) -> None:
+        """Add a copy of an earlier release. Raises BadMessageError."""
+        app, serving = request.name, self.serving(request.name)
+        if not self.has_app(app):
+            raise BadMessageError(f"there is no app {app!r}: `ray-sched apps` lists the apps")
+        number = request.number or (serving.previous if serving else 0)
+        kept = {each.number: each for each in self.of(app, DRAINING, RETIRED) if not each.is_removed}
+        if number not in kept:
+            wanted = f"release {number}" if number else "previous release"
+            others = f"choose one of {', '.join(map(str, kept))}" if kept else "deploy the earlier code"
+            raise BadMessageError(f"app {app!r} has no {wanted} to go back to: {others}")
+        copy, earlier = self.deploy(request, now), kept[number]
+        copy.settings.CopyFrom(earlier.settings)
+        copy.files, copy.previous, copy.copy_of = earlier.files, earlier.previous, number
+
+    def remove(self, app: str) -> None:
+        for release in self.of(app):
+            release.is_removed = True
+            if release.state == STARTING:
+                self.fail(release, "the app was removed")
+            elif release.state == SERVING:
+                _move(release, DRAINING)
+
+    # --- what executors report ---
+
+    def switch(self, release: AppRelease, functions: Collection[DeployedFunction]) -> None:
+        """Let a release that is ready serve. It fails instead if another app has one of its functions."""
+        names = {function.name for function in functions}
+        for other, function in self.functions(SERVING):
+            if other.app != release.app and function.name in names:
+                self.fail(release, f"function {function.name!r} belongs to app {other.app!r}: remove that")
+                return
+        for earlier in self.of(release.app, SERVING):
+            _move(earlier, DRAINING)
+        _move(release, SERVING)
+        release.functions.extend(functions)
+
+    def fail(self, release: AppRelease, error: str) -> None:
+        _move(release, FAILED)
+        release.error = error
+
+    def retire(self, release: AppRelease) -> None:
+        _move(release, RETIRED)
+        release.ClearField("functions")
+
+    def forget_old(self) -> set[str]:
+        """Remove the releases that are not kept. Return the keys of the files that no release needs now."""
+        before = {each.files for each in self.all}
+        self.all = [each for each in self.all if self._is_kept(each)]
+        return before - {each.files for each in self.all}
+
+    def _is_kept(self, release: AppRelease) -> bool:
+        if release.state not in (RETIRED, FAILED):
+            return True
+        if release.is_removed:
+            return False
+        serving = self.serving(release.app)
+        if serving is not None and serving.previous == release.number:
+            return True
+        return release in self.of(release.app, release.state)[-KEPT:]
+
+
+def _move(release: AppRelease, state: AppRelease.State) -> None:
+    assert state in MOVES.get(release.state, ()), (release.state, state)
+    release.state = state

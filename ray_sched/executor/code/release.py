@@ -1,0 +1,196 @@
+"""The release of an app, in an executor that runs nothing else.
+
+The process gets the release's files and variables once, and keeps them. It calls the release's `setup`,
+imports its modules, and runs the `setup` of each function. No program sends it variables, and nothing is
+reset between calls.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import mmap
+import os
+import re
+import resource
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from operator import attrgetter
+from typing import Any
+
+from ray_sched.code import declarations, variables
+from ray_sched.code.declarations import Declared
+from ray_sched.code.served import Served
+from ray_sched.code.signatures import signature_of
+from ray_sched.core.catalog.function_settings import NO_SETTINGS
+from ray_sched.core.catalog.registry import GENERATED_MARK, check_new_name
+from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
+from ray_sched.errors import DeployError
+from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.runtime import nesting
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
+
+SHORTEST_SECRET = 4
+"""Shorter values of variables stay in errors, because they look like line numbers and parts of code."""
+MAX_ERROR = 8000
+"""Characters."""
+
+
+class LoadedRelease:
+    """The release of an executor's kind.
+
+    Args:
+        kind: The executor's kind.
+        table_key: The key of the group's releases.
+        on_change: Gets each new phase.
+    """
+
+    def __init__(self, kind: str, table_key: str, on_change: Callable[[ReleaseLoad], None]) -> None:
+        self.kind = kind
+        self.functions: dict[str, Callable[..., Any]] = {}
+        """By name, as executors call them."""
+        self.is_worn = False
+        self.may_load = threading.Event()
+        """Set when the process is prepared for the user's code."""
+        self._table_key = table_key
+        self._on_change = on_change
+        self._settings = ReleaseSettings()
+        self._described: tuple[bytes, ...] = ()
+        self._calls = 0
+
+    def load(
+        self,
+        read: Callable[[str], bytes | None],
+        programs: LoadedPrograms,
+        unlocked: AbstractContextManager[object],
+    ) -> bool:
+        """Give the process to the release. Return whether it is ready for calls."""
+        with unlocked:
+            self.may_load.wait()
+        try:
+            self._enter(read, programs)
+            with unlocked:
+                declared = self._import()
+                _set_up([each.function for each in declared.values()])
+            self._check_memory()
+            self._described = tuple(_described(name, each) for name, each in declared.items())
+        except BaseException as error:  # it is the user's code
+            self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=explained(error, self._settings.env)))
+            return False
+        self.functions = {name: each.call for name, each in declared.items()}
+        self._on_change(ReleaseLoad(ReleasePhase.READY, self._described))
+        return True
+
+    def _enter(self, read: Callable[[str], bytes | None], programs: LoadedPrograms) -> None:
+        found = [each for each in ReleaseTable(read(self._table_key)).all if kind_of(each) == self.kind]
+        files = read(found[0].files) if found else None
+        if files is None:
+            raise DeployError("the key-value store does not have the release: deploy it again")
+        self._settings = found[0].settings
+        programs.enter(programs.of(cb.Value(sources=files), self.kind), {})
+        variables.set_on_executor = None
+        os.environ.update(self._settings.env)
+        time.tzset()
+
+    def _import(self) -> dict[str, Declared]:
+        """Return the functions of the release's modules."""
+        modules = self._settings.modules
+        declarations.collected = collected = dict[str, Declared]()
+        try:
+            if self._settings.setup:
+                module, _, name = self._settings.setup.partition(":")
+                Served(print, attrgetter(name)(importlib.import_module(module)), NO_SETTINGS).set_up()
+            with nesting.importing():
+                for module in modules:
+                    importlib.import_module(module)
+        finally:
+            declarations.collected = None
+        prefixes = tuple(f"{module}." for module in modules)
+        own = {name: each for name, each in collected.items() if f"{each.module}.".startswith(prefixes)}
+        if not own:
+            raise DeployError(f"no function has the decorator @ray_sched.function in {', '.join(modules)}")
+        for name, each in own.items():
+            self._check(name, each)
+        declarations.deployed = frozenset(own)
+        return own
+
+    def _check(self, name: str, declared: Declared) -> None:
+        check_new_name("a function", name)
+        if GENERATED_MARK in name:
+            raise DeployError(f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}")
+        if declared.kind not in ("", self._settings.kind):
+            raise DeployError(
+                f"function {name!r} needs the kind of executor {declared.kind!r}: deploy its module as an "
+                f"app of its own, with --kind {declared.kind}"
+            )
+
+    def _check_memory(self) -> None:
+        if 0 < self._settings.max_memory <= (used := _resident_bytes()):
+            raise DeployError(f"the executor uses {used / 1e6:,.0f} MB before any call: raise --max-memory")
+
+    def count(self, calls: int) -> None:
+        """Count calls that have run, and set `is_worn` if the executor has to be replaced."""
+        self._calls += calls
+        most_calls, most_bytes = self._settings.max_calls, self._settings.max_memory
+        if 0 < most_calls <= self._calls or (most_bytes and _resident_bytes() > most_bytes):
+            self.is_worn = True
+            self._on_change(ReleaseLoad(ReleasePhase.WORN, self._described))
+
+
+def _set_up(functions: list[Any]) -> None:
+    """Run each `setup` once."""
+    served = [each for each in functions if isinstance(each, Served)]
+    for position, each in enumerate(served):
+        if not any(map(each.shares_setup, served[:position])):
+            each.set_up()
+
+
+def _described(name: str, declared: Declared) -> bytes:
+    settings = declared.function.settings if isinstance(declared.function, Served) else NO_SETTINGS
+    return DeployedFunction(
+        name=name,
+        signature=signature_of(declared.call),
+        options=declared.options,
+        batch_size=settings.batch_size,
+        batch_wait_s=settings.batch_wait_s,
+        replicas=settings.replicas,
+    ).SerializeToString()
+
+
+def explained(error: BaseException, env: Mapping[str, str]) -> str:
+    """Return the traceback of an error in the user's code, with `$NAME` for the value of each variable."""
+    if isinstance(error, DeployError):
+        return str(error)
+    trace = traceback.TracebackException.from_exception(error)
+    ours = os.path.dirname(sys.modules["ray_sched"].__file__ or "") + os.sep
+    hidden = (ours, "<frozen importlib", importlib.__file__)
+    trace.stack[:] = [frame for frame in trace.stack if not frame.filename.startswith(hidden)]
+    text = "".join(trace.format()).rstrip()
+    names = {value: name for name, value in env.items() if len(value) >= SHORTEST_SECRET}
+    names |= {repr(value)[1:-1]: name for value, name in names.items()}
+    if names:
+        values = "|".join(map(_pattern_of, sorted(names, key=len, reverse=True)))
+        text = re.sub(values, lambda found: f"${names[found[0]]}", text)
+    return text[-MAX_ERROR:].encode(errors="replace").decode()
+
+
+def _pattern_of(value: str) -> str:
+    """A short value, such as "conf", is not looked for inside of longer words."""
+    return re.escape(value) if len(value) >= 2 * SHORTEST_SECRET else rf"(?<!\w){re.escape(value)}(?!\w)"
+
+
+@functools.cache
+def _has_proc() -> bool:
+    return os.path.exists("/proc/self/statm")
+
+
+def _resident_bytes() -> int:
+    if not _has_proc():  # macOS knows only the peak, in bytes
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[1]) * mmap.PAGESIZE

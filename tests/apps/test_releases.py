@@ -1,0 +1,215 @@
+"""The life of releases and of their executors."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+import ray_sched
+from ray_sched.client.client import Client
+from ray_sched.core.catalog.releases import KEPT
+from tests.apps.shop import Project, RunningGroup
+from tests.commands import runs
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+ACTORS = "Executor", "Ingress", "Scheduler", "Policy", "Kvs"
+TASKS = """
+import os, pathlib, time
+import ray_sched
+
+leaked = []
+
+@ray_sched.function
+def version(*ignored):
+    return os.environ["VERSION"]
+
+@ray_sched.function
+def job(name):
+    with open("jobs.txt", "a") as file:
+        file.write(name + "\\n")
+
+@ray_sched.function
+def wait_for(file):
+    pathlib.Path("started").touch()
+    while not os.path.exists(file):
+        time.sleep(0.02)
+    return os.environ["VERSION"], os.getpid()
+
+@ray_sched.function
+def leak(size):
+    leaked.append(b"x" * size)
+    return os.getpid()
+
+@ray_sched.function
+async def nested():
+    return await version()
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path, group: RunningGroup, monkeypatch: pytest.MonkeyPatch) -> Project:
+    monkeypatch.chdir(tmp_path)
+    project = Project(tmp_path, group.host)
+    project.write({"work.py": TASKS})
+    return project
+
+
+def deploy(client: Client, version: int, **settings: object) -> ray_sched.Release:
+    return client.deploy("work", env={"VERSION": str(version)}, **settings)  # type: ignore[arg-type]
+
+
+def states(client: Client) -> list[str]:
+    return [release.state for release in client.apps() if release.app == "work"]
+
+
+def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_new_one(
+    project: Project, client: Client
+) -> None:
+    deploy(client, 1, executors=(1, 1))
+    running = client.function("work.wait_for")("go")
+    eventually((project.folder / "started").exists, "the call runs")
+    waiting = client.function("work.version").enqueue()
+    project.write({"work.py": TASKS.replace("def leak", "def other")})
+    deploy(client, 2)
+    assert waiting.result() == client.function("work.nested")().result() == "2"
+    assert states(client)[-2:] == ["draining", "serving"]
+    assert "work.leak" not in client.list()
+
+    client.register_dag("with an app", ["work.version"], replace=True)
+    assert client.call_dag("with an app", {"work.version": []}).result() == "2"
+    client.delete_dag("with an app")
+    version = client.function("work.version")
+    assert client.dag(lambda ignored: version(ignored))(0).result() == "2"  # noqa: PLW0108
+
+    project.write({"go": ""})
+    old, pid = running.result()
+    assert old == "1"
+    eventually(lambda: states(client)[-2] == "retired", "the old release has ended")
+    eventually(lambda: not psutil.pid_exists(pid) or not runs(psutil.Process(pid)), "its process has ended")
+
+
+@pytest.mark.parametrize(
+    ("code", "settings", "error"),
+    [
+        ("import os; os._exit(3)", {}, "ended while it loaded"),
+        ("import threading; threading.Event().wait()", {"timeout_s": 1}, "not ready within 1 s"),
+        ("def f(): ...", {}, "no function has the decorator"),
+        ("", {"kind": "gpu"}, "no executor can start: use a machine with a GPU"),
+    ],
+)
+def test_deploy_says_why_a_release_does_not_get_ready(
+    project: Project, client: Client, code: str, settings: dict[str, object], error: str
+) -> None:
+    project.write({"work.py": code})
+    with pytest.raises(ray_sched.DeployError, match=error):
+        deploy(client, 1, **settings)
+
+
+def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Project, client: Client) -> None:
+    deploy(client, 1, executors=(1, 1), max_calls=3, max_memory="400MB")
+    leak = client.function("work.leak")
+    pids = [future.result() for future in [leak(size) for size in (0, 0, 0, 400_000_000, 0)]]
+    assert [len([*calls]) for _, calls in itertools.groupby(pids)] == [3, 1, 1]
+
+
+def test_a_registered_function_can_be_removed(client: Client) -> None:
+    client.function(abs, name="gone")
+    by_name = ray_sched.RemoteFunction(client, "gone")
+    assert by_name(-1).result() == 1
+    client.remove("gone")
+    assert client.list("gone") == []
+    with pytest.raises(ray_sched.FunctionNotFoundError):
+        by_name(-1).result()
+    with pytest.raises(ray_sched.FunctionNotFoundError, match="no app or function 'gone'"):
+        client.remove("gone")
+
+
+@contextmanager
+def under_load(group: RunningGroup, client: Client, project: Project) -> Iterator[None]:
+    """Make HTTP calls and jobs meanwhile. None of them may fail, be lost, or run twice."""
+    done = threading.Event()
+
+    def call() -> list[int]:
+        versions = []
+        while not done.wait(0.02):
+            versions.append(int(group.http("/functions/work.version", [])))
+        return versions
+
+    def enqueue() -> list[ray_sched.Future[None]]:
+        job, jobs = client.function("work.job"), []
+        while not done.wait(0.05):
+            jobs.append(job.enqueue(str(len(jobs))))
+        return jobs
+
+    project.write({"jobs.txt": ""})
+    with ThreadPoolExecutor() as threads:
+        calls, jobs = threads.submit(call), threads.submit(enqueue)
+        try:
+            yield
+        finally:
+            done.set()
+    assert calls.result()
+    assert {job.result() for job in jobs.result()} == {None}
+    ran = (project.folder / "jobs.txt").read_text().split()
+    assert sorted(map(int, ran)) == [*range(len(jobs.result()))]
+
+
+def test_ten_deployments_a_rollback_and_kills_under_load_lose_nothing(
+    project: Project, client: Client, group: RunningGroup
+) -> None:
+    def is_starting() -> bool:
+        return states(client)[-1] == "starting"
+
+    def resident_bytes() -> int:
+        return sum(process.memory_info().rss for title in ACTORS for process in group.processes(title))
+
+    eventually(lambda: not states(client), "earlier releases have ended")
+    first = deploy(client, 0, executors=(1, 1)).number
+    version = client.function("work.version")
+    assert group.http("/functions/work.version", []) == "0"
+    eventually(lambda: len(group.processes("Executor")) == 2, "earlier releases have ended")
+    bytes_before = resident_bytes()
+    # The import waits for this file, so that a kill comes in the middle of a deployment.
+    project.write({"work.py": TASKS + "while not os.path.exists('go'): time.sleep(0.02)"})
+    with under_load(group, client, project):
+        for number in range(1, 11):
+            victim = {3: "command", 5: "Ingress", 7: "Scheduler", 9: "Policy"}.get(number)
+            if victim is None:
+                project.write({"go": ""})
+                deploy(client, number, executors=(1, 1))
+            else:
+                (project.folder / "go").unlink()
+                with project.start_command(
+                    "deploy", "work", f"--env=VERSION={number}", "--executors=1"
+                ) as command:
+                    eventually(is_starting, "the release starts")
+                    command.kill() if victim == "command" else group.kill(victim)
+                    project.write({"go": ""})
+                    _, errors = command.communicate()
+                assert command.returncode == (-9 if victim == "command" else 0), errors
+                eventually(lambda: not is_starting(), "the release serves")
+            assert version().result() == str(number)
+        assert client.rollback("work").copy_of == first + 9
+        assert version().result() == "9"
+    eventually(lambda: states(client) == [*["retired"] * KEPT, "serving"], "old releases have ended")
+    eventually(lambda: len(group.processes("Executor")) == 2, "their processes have ended")
+    assert resident_bytes() < 1.15 * bytes_before
+
+
+def test_an_app_comes_back_after_up(project: Project, client: Client, group: RunningGroup) -> None:
+    number = deploy(client, 1, executors=(1, 1)).number
+    group.down()
+    (project.folder / "work.py").unlink()
+    group.up()
+    with ray_sched.connect(group.host) as again:
+        assert again.function("work.version").enqueue().result() == "1"
+        assert [each.number for each in again.apps() if each.state == "serving"] == [number]

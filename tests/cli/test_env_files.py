@@ -1,0 +1,24 @@
+"""The files of `ray-sched deploy --env-file`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+import pytest
+
+from ray_sched.cli.apps import variables_in
+
+
+def test_values_may_have_quotes_and_comments(tmp_path: Path) -> None:
+    lines = ["# all", "", "A=a=b#c # note", "export B = 'x #\\n' # note", r'C="1\n\"2\""', "D=", "E= # note"]
+    (tmp_path / "env").write_text("\n".join(lines))
+    assert variables_in(tmp_path / "env") == {"A": "a=b#c", "B": "x #\\n", "C": '1\n"2"', "D": "", "E": ""}
+
+
+@pytest.mark.parametrize("line", ["secret", 'A="secret'])
+def test_an_error_names_the_line_without_showing_it(tmp_path: Path, line: str) -> None:
+    (tmp_path / "env").write_text(f"A=1\n{line}")
+    with pytest.raises(click.UsageError, match="line 2: write NAME=VALUE") as raised:
+        variables_in(tmp_path / "env")
+    assert "secret" not in str(raised.value).replace(str(tmp_path), "")

@@ -1,0 +1,101 @@
+"""The table of releases."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from ray_sched.core.catalog import releases
+from ray_sched.core.catalog.releases import DRAINING, FAILED, KEPT, RETIRED, SERVING, ReleaseTable
+from ray_sched.errors import BadMessageError
+from ray_sched.wire.apps_pb2 import AppRelease, AppRequest, DeployedFunction, ReleaseSettings
+
+_ids = map(str, itertools.count())
+
+
+def start(table: ReleaseTable, app: str = "shop") -> AppRelease:
+    return table.deploy(AppRequest(name=app, id=next(_ids)), 0.0)
+
+
+def finish(table: ReleaseTable) -> AppRelease:
+    """Let the latest release serve, and the one before it end."""
+    release = table.all[-1]
+    table.switch(release, [DeployedFunction(name="f")])
+    for each in table.in_state(DRAINING):
+        table.retire(each)
+    return release
+
+
+def deploy(table: ReleaseTable, app: str = "shop") -> AppRelease:
+    start(table, app)
+    return finish(table)
+
+
+def roll_back(table: ReleaseTable, number: int = 0) -> int:
+    table.roll_back(AppRequest(name="shop", id=next(_ids), number=number), 0.0)
+    return finish(table).copy_of
+
+
+def test_rollbacks_go_back_step_by_step_and_skip_what_was_rolled_back() -> None:
+    table = ReleaseTable()
+    first, _, _ = deploy(table), deploy(table), deploy(table)
+    assert roll_back(table) == 2
+    deploy(table)
+    assert [roll_back(table), roll_back(table)] == [4, 1]
+    assert table.all[-1].files == first.files
+    with pytest.raises(BadMessageError, match="no previous release to go back to: choose one of 1, 2"):
+        roll_back(table)
+    assert roll_back(table, 3) == 3
+
+
+def test_a_later_deployment_takes_the_place_of_one_that_starts() -> None:
+    table = ReleaseTable()
+    deploy(table), start(table), deploy(table)
+    assert [each.state for each in table.all] == [RETIRED, FAILED, SERVING]
+    assert roll_back(table) == 1
+
+
+def test_a_function_belongs_to_one_app() -> None:
+    table = ReleaseTable()
+    shop, blog = deploy(table), deploy(table, "blog")
+    assert (shop.state, blog.state) == (SERVING, FAILED)
+    assert "'f' belongs to app 'shop'" in blog.error
+
+
+def test_files_are_removed_with_the_last_release_that_has_them() -> None:
+    table = ReleaseTable()
+    first, second = deploy(table), deploy(table)
+    roll_back(table)
+    for _ in range(KEPT):
+        deploy(table)
+    assert table.forget_old() == {second.files}
+    deploy(table)
+    assert table.forget_old() == {first.files}
+
+
+def test_a_removed_app_keeps_its_number_while_it_drains() -> None:
+    table = ReleaseTable()
+    deploy(table), deploy(table)
+    table.remove("shop")
+    table.forget_old()
+    assert not table.has_app("shop")
+    assert deploy(table).number == 3
+    table.forget_old()
+    assert [each.number for each in ReleaseTable(table.serialized()).all] == [3]
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error"),
+    [
+        ({"modules": []}, "name the modules"),
+        ({"modules": ["shop/tasks.py"]}, "write it as in an import"),
+        ({"setup": "django.setup"}, "give MODULE:FUNCTION"),
+        ({"env": {"A=B": "secret"}}, "without '='"),
+        ({"min_executors": 3, "max_executors": 2}, "the minimum cannot exceed"),
+        ({"timeout_s": float("nan")}, "timeout_s"),
+    ],
+)
+def test_wrong_settings_say_what_is_allowed(wrong: dict[str, object], error: str) -> None:
+    with pytest.raises(BadMessageError, match=error):
+        releases.check_settings(ReleaseSettings(**{"modules": ["shop"], "timeout_s": 1, **wrong}))

@@ -1,0 +1,86 @@
+"""A Django project with gunicorn and PostgreSQL is deployed again while orders come."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ray_sched
+from tests.apps.shop import DEPLOY, Shop, running_group
+from tests.waiting import eventually
+
+
+@pytest.fixture
+def database() -> Iterator[dict[str, Any]]:
+    """Yield Django's settings for a server that listens only in a folder of its own."""
+    folders = [*map(str, Path("/usr/lib/postgresql").glob("*/bin")), os.environ["PATH"]]
+    initdb = shutil.which("initdb", path=os.pathsep.join(folders))
+    if initdb is None:
+        end = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        end("there is no PostgreSQL: apt-get install postgresql")
+    programs, user = Path(initdb).parent, "nobody" if os.getuid() == 0 else None  # it refuses to run as root
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        if user is not None:
+            shutil.chown(folder, user)
+        subprocess.run([initdb, "--no-sync", "-U", "shop", "data"], cwd=folder, user=user, check=True)
+        command = [programs / "postgres", "-D", "data", "-k", folder, "-h", "", "-F"]
+        with subprocess.Popen(command, cwd=folder, user=user) as server:
+            try:
+                asking = [programs / "pg_isready", "-h", folder, "-U", "shop", "-d", "postgres"]
+                eventually(lambda: subprocess.call(asking) == 0, "PostgreSQL has started")
+                yield {
+                    "ENGINE": "django.db.backends.postgresql",
+                    "HOST": folder,
+                    "USER": "shop",
+                    "NAME": "postgres",
+                }
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+def test_each_order_has_one_receipt_across_a_deployment_and_a_rollback(
+    database: dict[str, Any], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    done, jobs = threading.Event(), list[str]()
+    with running_group("127.0.8.58", tmp_path_factory.mktemp("group")) as group:
+        shop = Shop(tmp_path_factory.mktemp("shop"), group.host, database)
+        shop.command(*DEPLOY, "--executors", "2")
+        with (
+            shop.gunicorn() as website,
+            ray_sched.connect(group.host) as client,
+            ThreadPoolExecutor() as threads,
+        ):
+
+            def buy_until_done() -> None:
+                while not done.wait(0.05):
+                    jobs.append(website.buy(str(len(jobs))))
+
+            def vat_of_next_order() -> object:
+                number = len(jobs) + 1
+                eventually(lambda: len(jobs) > number or buying.done(), "orders come")
+                return client.future(jobs[number]).result()
+
+            buying = threads.submit(buy_until_done)
+            try:
+                assert vat_of_next_order() == 19
+                shop.configure(vat=21)
+                shop.command(*DEPLOY, "--executors", "2")
+                assert vat_of_next_order() == 21
+                shop.command("rollback", "shop")
+                assert vat_of_next_order() == 19
+            finally:
+                done.set()
+                buying.result()
+            assert {client.future(id).result() for id in jobs} == {19, 21}
+            receipts = client.function("shop.tasks.receipts")("").result()
+            assert sorted(map(int, receipts)) == [*range(len(jobs))]
