@@ -135,7 +135,7 @@ class IngressActor:
 
     def one_call(self, name: str) -> call_reports.CallReport | None:
         """As `call_reports.one_call`."""
-        return self._short_report(lambda now: call_reports.one_call(self._loop.calls.owner, name, now))
+        return self._short_report(lambda now: self._loop.calls.one_call(name, now))
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""

@@ -11,22 +11,23 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
-from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import (
-    ARGUMENTS,
-    DONE,
-    HELD,
-    INPUTS,
-    PAUSE,
-    QUEUED,
-    RULES,
-    SENT,
-    Call,
-    Ended,
-    Sent,
-)
-from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls import states as events
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.states import (
+    SENT,
+    Ended,
+    HandedOver,
+    Held,
+    NeedsArguments,
+    NeedsInputs,
+    NeedsRules,
+    Paused,
+    Queued,
+    Sent,
+    Transition,
+)
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import NamedLimit, describe
 from ray_sched.core.slices import Work, in_slices
@@ -84,7 +85,7 @@ class CallReport(NamedTuple):
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
     """Return what `ray-sched status` shows of calls."""
-    waiting, held, sent = owner.dispatcher.waiting, owner.table.held, [*_sent(owner)]
+    waiting, held, sent = owner.dispatcher.waiting, owner.table.held, [*owner.sessions.sent_calls()]
     oldest_at = waiting.oldest_at
     return {
         "waiting_calls": waiting.count,
@@ -97,9 +98,9 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
                 "id": call.id,
                 "name": call.header.name,
                 "attempts": call.failures,
-                "next_attempt_in_s": round(max(0.0, call.detail[1] - now), 3),
+                "next_attempt_in_s": round(max(0.0, pause.until - now), 3),
             }
-            for call in itertools.islice(held.retrying, MAX_RETRIES_SHOWN)
+            for call, pause in itertools.islice(held.retrying.items(), MAX_RETRIES_SHOWN)
         ],
         "results": [
             {"machine": ip or "store", "results": count, "bytes": size}
@@ -133,7 +134,7 @@ def recent_calls(owner: CallOwner, most: int, now: float) -> Work[list[CallRepor
     """
     table = owner.table
     latest = reversed(table.calls.values()), reversed(table.forgotten), reversed(table.latest_ended)
-    groups = [itertools.islice(calls, most) for calls in (*latest, _sent(owner))]
+    groups = [itertools.islice(calls, most) for calls in (*latest, owner.sessions.sent_calls())]
     waiting = owner.dispatcher.waiting, table.held.retrying, table.held.calls
     groups += [itertools.islice(calls, MAX_WAITING_SHOWN) for calls in waiting]
     steps, whole = defaultdict[str, list[Call]](list), dict[str, Call]()
@@ -169,46 +170,47 @@ def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
 
 
 def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> CallReport:
-    offset, history, steps = time.time() - now, [*call.history()], owner.steps_of(call) or steps
-    ends = [(at, Ended(*detail)) for at, event, detail in history if event in (events.END, events.STORE)]
-    if ends:
-        state, error = _ENDS.get(ends[0][1].kind, "failed"), ends[0][1].error
-    elif history and history[0][1] in (events.HAND_OVER, events.GIVE_UP):
-        state, error = HANDED_OVER, ""
-    elif owner.state_of(call) == SENT:
-        state, error = RUNNING, ""
-    else:
-        state, error = (
-            WAITING,
-            next((detail[2] for _, _, detail in history if events.is_retrying(detail)), ""),
-        )
+    offset, steps = time.time() - now, owner.dag_runs.steps_of(call) or steps
+    state, error = _state_and_error(owner, call)
     begins = [at for each in steps for at in _begins(each)]
     if call.failures or (state != WAITING and not begins):
         begins += _begins(call)
+    ends = [each.at for each in call.history() if isinstance(each.state, Ended)]
     has_begun = state != WAITING and (state == "done" or _has_begun(call))
+    is_awaited = isinstance(call.state, HandedOver) and not call.marks
     return CallReport(
         call.id,
         call.header.name,
         state,
         call.came_at + offset,
         min(begins) + offset if begins else 0.0,
-        ends[-1][0] + offset if ends else 0.0,
+        ends[-1] + offset if ends else 0.0,
         call.failures + has_begun,
         tuple(dict.fromkeys(name for each in steps or [call] for name in _executors_of(each))),
         error,
-        call.detail[1] + offset if call.state == HELD and call.detail[0] == PAUSE else 0.0,
+        call.state.until + offset if isinstance(call.state, Paused) else 0.0,
         call.header.is_dag,
         call.header.fields.as_json,
-        call.header.key_of(call.id) if state == HANDED_OVER and call.state == SENT and not call.marks else "",
+        call.header.key_of(call.id) if is_awaited else "",
         _waits_for(owner, call, now),
     )
 
 
+def _state_and_error(owner: CallOwner, call: Call) -> tuple[str, str]:
+    """Return these fields of a `CallReport`. The history has them also for a call that has left the table."""
+    for each in call.history():
+        if isinstance(each.state, Ended):
+            return _ENDS.get(each.state.kind, "failed"), each.state.error
+    if call.latest_event in (events.HAND_OVER, events.GIVE_UP):
+        return HANDED_OVER, ""
+    return (RUNNING, "") if owner.dag_runs.phase_of(call) == SENT else (WAITING, call.last_error)
+
+
 def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
     """Return what a call waits for, unless that is an executor or a time."""
-    if call.state == HELD and call.detail[0] == RULES:
+    if isinstance(call.state, NeedsRules):
         return owner.rules.waits_for(call, now)
-    if call.state != HELD or call.detail[0] != INPUTS:
+    if not isinstance(call.state, NeedsInputs):
         return ""
     open = [each for each in owner.inputs.of.get(call, ()) if not each.is_over]
     named = ", ".join(f"{each.id} of {title(each.header.name)}" for each in open[:MAX_INPUTS_SHOWN])
@@ -219,23 +221,21 @@ def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
 def _begins(call: Call) -> Iterator[float]:
     """Yield when a call's attempts began. A run that was returned is none."""
     following = ""
-    for at, event, _ in call.history():
-        if event in _BEGINS and following not in (events.RETURN, events.HOLD):
-            yield at
-        following = following if event in events.MARKS else event
+    for each in call.history():
+        if each.event in _BEGINS and following not in (events.RETURN, events.HOLD):
+            yield each.at
+        if each.event not in events.MARKS:
+            following = each.event
 
 
 def _has_begun(call: Call) -> bool:
     """Return whether an attempt has begun that is not among a call's failures."""
-    for _, event, _ in call.history():
-        if event not in (events.END, events.STORE, *events.MARKS):
-            return event in _BEGINS
+    for each in call.history():
+        if each.event not in (events.END, events.STORE, *events.MARKS):
+            return each.event in _BEGINS
     # A snapshot of the table has only the latest event.
-    return call.state == SENT or call.detail[0] == pb.Outcome.FAILED
-
-
-def _sent(owner: CallOwner) -> Iterator[Call]:
-    return (call for session in owner.sessions.by_address.values() for call in session.calls.values())
+    state = call.state if call.latest is None else call.latest.state
+    return state.phase == SENT or (isinstance(state, Ended) and state.kind == pb.Outcome.FAILED)
 
 
 def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
@@ -249,9 +249,10 @@ def _whole_id(call: Call) -> str:
 
 
 def _executors_of(call: Call) -> list[str]:
-    sends = (detail for _, event, detail in call.history() if event in (events.SEND, events.HAND_OVER))
-    sent = call.detail if call.state == SENT else next(sends, None)  # a snapshot has only the latest event
-    return [] if sent is None else ["{}:{}".format(*address) for address in sent[0]]
+    for each in call.history():
+        if isinstance(each.state, (Sent, HandedOver)):
+            return ["{}:{}".format(*address) for address in each.state.executors]
+    return []
 
 
 def trace(
@@ -267,7 +268,7 @@ def trace(
     found = (yield from _named(owner, name))[-MAX_FOUND:]
     lines = [line for call in found for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
-    if any(call.state == QUEUED for call in found):
+    if any(isinstance(call.state, Queued) for call in found):
         current += [
             f"{kinds.label(kind)} executors: {of_kind.wanted} wanted, {of_kind.there} there, "
             f"{of_kind.starting} starting ({of_kind.why or of_kind.to_add})"
@@ -282,9 +283,9 @@ def trace(
 def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
     """Return the calls that a name stands for, the latest last. The search ends with `MAX_FOUND`."""
     table = owner.table
-    one = table.calls.get(name) or owner.recall(name)
-    if one is not None and one.state != DONE:  # the page asks each second
-        return [one, *_forgotten_steps(owner, one), *owner.steps_of(one)]
+    one = owner.find(name)
+    if one is not None and not one.has_ended:  # the page asks each second
+        return [one, *_forgotten_steps(owner, one), *owner.dag_runs.steps_of(one)]
     is_id = one is not None and one.id == name
     latest_first = [one] if one and is_id else [*reversed(table.calls.values())]
     latest_first += reversed(table.forgotten)
@@ -314,62 +315,93 @@ def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
 
 
 def _current(owner: CallOwner, call: Call, now: float) -> str:
-    what = f"call {_whole_id(call)} of {call.header.name} is {call.state}"
-    if call.failures and call.state in (QUEUED, SENT):
+    what = f"call {_whole_id(call)} of {call.header.name} is {call.state.phase}"
+    if call.failures and isinstance(call.state, (Queued, Sent)):
         what += f" for attempt {call.failures + 1}"
-    if call.state == QUEUED:
-        waited = f"it has waited for an executor with room for {now - call.came_at:.3f} s"
-        return f"{what}: {waited}; {owner.dispatcher.waiting.count} calls wait in all"
-    if call.state == HELD and call.detail[0] == PAUSE and not call.failures:
-        if owner.is_draining:
-            return f"{what}: the group stops"
-        due = datetime.fromtimestamp(call.detail[1] + owner.sessions.unix_offset_s, timezone.utc)
-        return f"{what}: it is due in {max(0.0, call.detail[1] - now):.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
-    if call.state == HELD and call.detail[0] == PAUSE:
-        attempt = f"attempt {call.failures + 1} of {call.header.options.retries + 1}"
-        return f"{what}: {attempt} begins in {max(0.0, call.detail[1] - now):.1f} s"
-    if reason := _waits_for(owner, call, now):
-        return f"{what}: it waits for {reason}"
-    if (blob := owner.blobs.of.get(call)) is not None:
-        places = ", ".join([*blob.machines, *["the store"] * bool(blob.key)])
-        return f"{what}: its result of {blob.size} bytes is " + (f"at {places}" if places else "lost")
-    if call.state == HELD:
-        return f"{what}: it waits for {'its arguments' if call.detail[0] == ARGUMENTS else 'its functions'}"
-    if call.state == SENT and Sent(*call.detail).session:
-        return f"{what}: {_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
+    why = _why_in_state(owner, call, now)
+    return f"{what}: {why}" if why else ""
+
+
+def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
+    match call.state:
+        case Queued():
+            waited = f"it has waited for an executor with room for {now - call.came_at:.3f} s"
+            return f"{waited}; {owner.dispatcher.waiting.count} calls wait in all"
+        case Sent():
+            return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
+        case Paused(until):
+            return _why_paused(owner, call, until, now)
+        case NeedsArguments():
+            return "it waits for its arguments"
+        case Held():
+            return f"it waits for {_waits_for(owner, call, now) or 'its functions'}"
+        case Ended():
+            return _why_kept(owner, call)
     return ""
+
+
+def _why_paused(owner: CallOwner, call: Call, until: float, now: float) -> str:
+    left_s = max(0.0, until - now)
+    if call.failures:
+        return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
+    if owner.mode.is_draining:
+        return "the group stops"
+    due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
+    return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _why_kept(owner: CallOwner, call: Call) -> str:
+    """Return where the large result of an ended call is, and who needs the call."""
+    facts = []
+    if (blob := owner.blobs.of.get(call)) is not None:
+        places = ", ".join([*blob.machines, "the store"] if blob.key else blob.machines)
+        facts.append(f"its result of {blob.size} bytes is " + (f"at {places}" if places else "lost"))
+    if call.holders:
+        holders = (each.value + (f" ({count})" if count > 1 else "") for each, count in call.holders.items())
+        facts.append(f"it is kept for {', and for '.join(holders)}")
+    return "; ".join(facts)
 
 
 def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) -> Iterator[TraceLine]:
     header, since, history = call.header, call.came_at, [*call.history()]
-    attempts = call.failures - sum(event == events.RETRY for _, event, _ in history)
+    attempts = call.failures - sum(each.event == events.RETRY for each in history)
     key = f", result to key {header.to.key}" if header.to.key else ""
     if not header.is_step:
         yield call.came_at, f"call {call.id} of {header.name} came{key}"
-    for at, event, detail in reversed(history):
+    for each in reversed(history):
+        at, event, state = each.at, each.event, each.state
         if event in (events.SEND, events.HAND_OVER):
-            sent, functions = Sent(*detail), _functions_of(owner, call)
             if at > since:
                 yield at, f"it waited for {at - since:.3f} s until an executor had room"
-            picks = itertools.cycle(zip(sent.executors, sent.candidates, strict=True))
-            for function, (address, sizes) in zip(functions, picks, strict=False):
-                candidates = "{} available and {} overloaded candidates".format(*sizes)
-                gone = "" if address in executors.executors else ", which is gone by now,"
-                yield (
-                    at,
-                    f"{function}: policy {policy} picked {address[0]}:{address[1]}{gone} of {candidates}",
-                )
-        elif event == events.RETRY:
+            yield from _picks(each, _functions_of(owner, call), policy, executors)
+        elif event == events.RETRY and isinstance(state, Paused):
             attempts += 1
-            yield at, f"attempt {attempts} has failed: {_without_text(detail[2])}"
-        elif event == events.END and not header.is_step:
-            kind, error = Ended(*detail)
-            reason = error if kind == pb.Outcome.NOT_RUN else _without_text(error)
-            verdict = "refused" if kind == pb.Outcome.NOT_RUN else _ENDS.get(kind, "failed")
-            yield at, f"{verdict}: {reason}" if reason else f"the call is done{key}"
+            yield at, f"attempt {attempts} has failed: {_without_text(state.error or '')}"
+        elif event == events.END and isinstance(state, Ended) and not header.is_step:
+            yield at, _verdict(state) or f"the call is done{key}"
         elif event in _EVENTS:
             yield at, _EVENTS[event]
         since = at
+
+
+def _picks(
+    sent: Transition, functions: tuple[str, ...], policy: str, executors: ExecutorTable
+) -> Iterator[TraceLine]:
+    assert isinstance(sent.state, (Sent, HandedOver))
+    picks = itertools.cycle(zip(sent.state.executors, sent.state.candidates, strict=True))
+    for function, (address, sizes) in zip(functions, picks, strict=False):
+        candidates = "{} available and {} overloaded candidates".format(*sizes)
+        gone = "" if address in executors.executors else ", which is gone by now,"
+        yield sent.at, f"{function}: policy {policy} picked {address[0]}:{address[1]}{gone} of {candidates}"
+
+
+def _verdict(ended: Ended) -> str:
+    """Return why a call has not succeeded; "" if it has."""
+    if not ended.error:
+        return ""
+    if ended.kind == pb.Outcome.NOT_RUN:
+        return f"refused: {ended.error}"
+    return f"{_ENDS.get(ended.kind, 'failed')}: {_without_text(ended.error)}"
 
 
 def _without_text(error: str) -> str:

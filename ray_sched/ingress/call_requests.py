@@ -12,12 +12,14 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.core.calls.call import DONE, Header, header_of
+from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.original_messages import OriginalCall, split
-from ray_sched.core.calls.owner import CallOwner, Refusals
 from ray_sched.core.calls.programs import is_program
+from ray_sched.core.calls.states import Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.owner.accepting import Refusals
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
 from ray_sched.ingress.cancelling import Cancelling
@@ -108,15 +110,16 @@ class CallRequests:
                 continue
             self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
             inputs = [each.ids for each in batch.inputs]
+            self._ledger.recall_ids([id for ids_of_call in inputs for id in ids_of_call], now)
             refusals += self._owner.submit(header, ids, arguments, now, peer[1][0], inputs)
             if header.is_kept:
                 kept += ids
-                if self._owner.is_durable:
+                if self._owner.mode.is_durable:
                     self._ledger.unconfirmed.update(filter(None, map(self._owner.table.calls.get, new)))
             if header.key and not refusals:
                 with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
                     holder_id = holder.id if (holder := self._owner.results.keys.holder(header)) else ""
-        if kept and self._owner.is_durable:
+        if kept and self._owner.mode.is_durable:
             self._jobs.after_commit(partial(self._reply_to_submit, peer, kept, refusals, holder_id))
             return None
         if refusals:
@@ -132,7 +135,7 @@ class CallRequests:
         new = [id for id in ids if id not in owner.table.calls]
         if new and header.is_delayed and header.is_dag and header.name not in owner.dispatcher.plans:
             raise NoSuchDagError(f"no DAG {header.name!r} exists: create it first")
-        if new and owner.is_durable and not (header.key and owner.results.keys.is_taken(header)):
+        if new and owner.mode.is_durable and not (header.key and owner.results.keys.is_taken(header)):
             self._jobs.file.check_room(size)
         return new
 
@@ -158,7 +161,7 @@ class CallRequests:
         def on_done(was_waiting: bool) -> None:
             reply = Reply(cb.GenericResponse(success=was_waiting).SerializeToString())
             has_slices = self._work.now > now
-            if self._owner.is_durable and (self._owner.table.changed or has_slices):
+            if self._owner.mode.is_durable and (self._owner.table.changed or has_slices):
                 self._jobs.when_settled(
                     lambda error, now: self._reply(peer, refusal(error) if error else reply), self._work.now
                 )
@@ -193,19 +196,18 @@ class CallRequests:
         if lookup.caller:
             self._check_caller(lookup.caller, lookup.reply_to)
         for name in lookup.names:
-            if (call := owner.find(name)) is not None and not call.header.is_step:
-                states[name] = owner.state_of(call)
+            if (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
+                states[name] = owner.dag_runs.phase_of(call)
                 if lookup.caller:
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
         return pb.CallStates(states=states).SerializeToString()
 
     def on_locate(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         locate = parse(pb.Locate, body)
-        return self._owner.locate(locate.id, locate.unreachable, now)
+        return self._owner.inputs.locate(locate.id, locate.unreachable, now)
 
     def on_release(self, body: bytes, peer: Peer, now: float) -> AnyReply:
-        results = self._owner.results
-        results.release(results.futures.release(parse(pb.Release, body)), now)
+        self._owner.results.release_futures(parse(pb.Release, body), now)
         return OK.body
 
     # --- from original programs, and clients of 0.2 ---
@@ -220,6 +222,7 @@ class CallRequests:
             if is_program(call.id):
                 self._cancel([call.id], scope, peer, now)
                 return None
+            self._ledger.find(call.id, now)
             return cb.GenericResponse(success=self._owner.cancel(call.id, scope, now)).SerializeToString()
         if call.name or not call.calls:
             return self._on_original(call, body, "calls", peer, now)
@@ -254,10 +257,10 @@ class CallRequests:
         self._counts["continuations"] += 1
         self._owner.continue_dag(continuation, now)
 
-    def list_open(self, names: Iterable[str]) -> bytes:
+    def list_open(self, names: Iterable[str], now: float) -> bytes:
         """Return a `StringSet` with those ids, keys and keys of results whose calls are open."""
-        found = {name: self._owner.find(name.removeprefix(ONCE)) for name in names}
-        unfinished = [name for name, call in found.items() if call is not None and call.state != DONE]
+        found = {name: self._ledger.find(name.removeprefix(ONCE), now) for name in names}
+        unfinished = [name for name, call in found.items() if call is not None and not call.has_ended]
         return shared_pb2.StringSet(keys=unfinished).SerializeToString()
 
     def _on_original(
@@ -281,10 +284,9 @@ class CallRequests:
             self._new_among(header, [id], len(arguments), now)
         for _, error in owner.submit(header, [id], [arguments], now, turn):
             raise error
-        if not header.reply_to and (made := owner.table.calls.get(id)) is not None and made.state == DONE:
-            kind, reason = made.detail
-            if kind == pb.Outcome.NOT_RUN:  # its executor would misread the arguments
-                raise BadMessageError(reason)
+        made = None if header.reply_to else owner.table.calls.get(id)
+        if made is not None and isinstance(made.state, Ended) and made.state.kind == pb.Outcome.NOT_RUN:
+            raise BadMessageError(made.state.error)  # its executor would misread the arguments
         holder = owner.results.keys.holder(header) if header.key else None
         return header.fields.result_key or (header.key_of(holder.id) if holder else id)
 

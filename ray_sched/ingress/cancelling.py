@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ray_sched.core.calls.call import DONE, Call
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import detached, is_program, program_of
-from ray_sched.core.calls.table import CANCEL, FORGOTTEN
+from ray_sched.core.calls.states import CANCEL, DONE, FORGOTTEN
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.wire.calls_pb2 import Cancellation
@@ -25,7 +25,7 @@ class Cancelling:
         was_waiting = False
         self._ledger.note_changes(self._work.now)
         for name in names:
-            if is_program(name) and self._owner.find(name) is None:
+            if self._ledger.find(name, self._work.now) is None and is_program(name):
                 was_waiting |= yield from self.of_program(name, scope)
             else:
                 was_waiting |= self._owner.cancel(name, scope, self._work.now)
@@ -55,7 +55,11 @@ class Cancelling:
         was_waiting, calls = False, [*self._owner.table.calls.values()]
         while calls:
             call = calls.pop()
-            if call.state not in (DONE, FORGOTTEN) and program_of(call.id) == program and is_meant(call):
+            if (
+                call.state.phase not in (DONE, FORGOTTEN)
+                and program_of(call.id) == program
+                and is_meant(call)
+            ):
                 was_waiting |= self._owner.cancel(call.id, scope, self._work.now)
             yield 1
         return was_waiting

@@ -25,11 +25,12 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import RESULTS, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.original_messages import CALL
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
+from ray_sched.core.jobs.ledger import SHELVED_S
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import ReplicasWanted
@@ -148,7 +149,13 @@ class CallHandler:
         choices = random.Random(config.policy.seed or rng.getrandbits(64))
         self._clock = clock = SteadyClock(time.time() - now)
         self.owner = owner = CallOwner(
-            config, self.table, load_policy(config.policy), choices, rng.getrandbits(63), clock.offset_s
+            config,
+            self.table,
+            load_policy(config.policy),
+            choices,
+            rng.getrandbits(63),
+            clock.offset_s,
+            SHELVED_S,
         )
         self._dispatcher = owner.dispatcher
         self._functions = owner.dispatcher.functions
@@ -197,7 +204,7 @@ class CallHandler:
             self.executors.flush(now)
             return
         owner.release_due(now)
-        self._has_more = not owner.is_turning_away and self._dispatcher.send_waiting(now)
+        self._has_more = owner.send_waiting(now)
         if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
             self._ledger.note_changes(now)
         owner.blobs.flush()
@@ -301,7 +308,7 @@ class CallHandler:
 
     def stop(self, now: float) -> None:
         """As `CallOwner.stop`."""
-        while self._is_restoring or self.owner.is_turning_away:
+        while self._is_restoring or self.owner.mode.is_turning_away:
             self.work.go_on(now)
         self.jobs.take_back(now)
         self.owner.stop(now)
@@ -379,7 +386,7 @@ class CallHandler:
         """Return the handler of list requests. Clients of 0.2 ask with them which calls are open."""
 
         def list_open(body: bytes, peer: Peer, now: float) -> bytes:
-            return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"))
+            return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
 
         own = self.when_synced(list_open)
         return lambda body, peer, now: (own if body.startswith(RESULTS.encode()) else forward)(
@@ -490,7 +497,7 @@ class CallHandler:
 
     @property
     def takes_calls(self) -> bool:
-        return self._is_synced and not self.owner.is_draining
+        return self._is_synced and not self.owner.mode.is_draining
 
     def when_restored(self, report: Callable[[float], Work[T]]) -> Work[T]:
         """Make a report about calls, but not from a table that is half restored."""
@@ -507,6 +514,12 @@ class CallHandler:
             "program_names": dict(self.programs.names),
         }
 
+    def one_call(self, name: str, now: float) -> call_reports.CallReport | None:
+        """As `call_reports.one_call`, also for a job that is only a row."""
+        self._ledger.find(name, now)
+        return call_reports.one_call(self.owner, name, now)
+
     def why(self, name: str, now: float) -> Work[ActorTrace]:
         policy = self._config.policy.name
+        self._ledger.find(name, now)
         return call_reports.trace(name, self.owner, self.history, policy, self.table, self._supply, now)

@@ -16,12 +16,12 @@ from typing import Any, Final, Protocol
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.jobs import rows
 from ray_sched.core.jobs.clock_steps import ClockSteps, Deadline, deadlines
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
@@ -180,7 +180,7 @@ class JobHandler:
         file, unix_s = self.file, self.ledger.unix_s(now)
         try:
             self.ledger.tick(now)
-            if not self._owner.is_draining:
+            if not self._owner.mode.is_draining:
                 self.schedules.tick(now)
                 self._clock_steps.tick(now)
             self._read_figures()
@@ -209,7 +209,7 @@ class JobHandler:
     def _expire(self, now: float) -> None:
         def on_removed(result: Future[bool], now: float) -> None:
             self._is_expiring, self._figures_of = False, 0
-            if not self._has_failed(result) and result.result() and not self._owner.is_draining:
+            if not self._has_failed(result) and result.result() and not self._owner.mode.is_draining:
                 self._expire(now)
 
         self._is_expiring = True

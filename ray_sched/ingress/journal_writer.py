@@ -11,7 +11,8 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
+from ray_sched.core.calls.records import placed_calls
+from ray_sched.core.calls.table import CallTable
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import SMALL_BYTES
@@ -50,10 +51,9 @@ class JournalWriter:
         records, journal = self._table.records, self._journal
         if not records and not journal.is_behind:
             return
-        for event, ids, _, detail, _ in records if self._debug else ():
-            for id in ids if event in (SEND, HAND_OVER) else ():
-                executors = ",".join("{}:{}".format(*address) for address in detail[0])
-                log.debug("a call is placed", extra=fields(id=id, executors=executors))
+        for id, addresses in placed_calls(records) if self._debug else ():
+            executors = ",".join("{}:{}".format(*address) for address in addresses)
+            log.debug("a call is placed", extra=fields(id=id, executors=executors))
         if self._changed is not None:
             self._changed.update({id: None for record in records for id in record[1]})
         journal.may_grow = len(self._table.calls) > SLICE

@@ -13,9 +13,9 @@ from typing import Any
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import needed_by_calls
@@ -90,7 +90,7 @@ class SimulatedGroup:
     def _flush(self) -> None:
         """Send the calls for which there is room, and the answers. Nothing is stored."""
         now, effects, ahead = self._clock.now, self._owner.effects, self.table.ahead
-        while self._dispatcher.send_waiting(now):
+        while self._owner.send_waiting(now):
             pass
         for address, message, message_type in effects.to_executors:
             self._world.send(address, message_type, message)

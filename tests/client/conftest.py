@@ -14,7 +14,7 @@ import zmq
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
-from ray_sched.core.calls.call import SENT
+from ray_sched.core.calls.states import SENT
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store

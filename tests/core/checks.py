@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ray_sched.core.calls import call as states
-from ray_sched.core.calls.call import QUEUED, SENT
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.table import is_retrying
+from ray_sched.core.calls.states import Held, Paused, Queued, RunsSteps, Sent
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
 from ray_sched.core.placement.cached_keys import CachedKeys
@@ -40,19 +38,29 @@ def check_table(table: ExecutorTable) -> None:
 
 def check_calls(owner: CallOwner) -> None:
     calls, waiting = owner.table.calls.values(), owner.dispatcher.waiting
-    queued = [call for call in calls if call.state == QUEUED]
+    queued = [call for call in calls if isinstance(call.state, Queued)]
     assert {*queued} == {*waiting}
     assert len(queued) == waiting.count == sum(waiting.number.values())
     assert waiting.bytes == sum(len(call.arguments) for call in queued)
     assert waiting.by_program == Counter(program_of(call.id) for call in queued)
     assert waiting.oldest_at == min((call.came_at for call in queued), default=None)
-    held = {call for call in calls if call.state == states.HELD and call.detail[0] != states.STEPS}
+    held = {call for call in calls if isinstance(call.state, Held) and not isinstance(call.state, RunsSteps)}
     assert held == {*owner.table.held.calls}
     assert owner.table.held.by_program == Counter(program_of(call.id) for call in held)
-    assert {*owner.table.held.retrying} == {call for call in held if is_retrying(call.detail)}
+    paused = {call: call.state for call in held if isinstance(call.state, Paused)}
+    assert owner.table.held.retrying == {
+        call: state for call, state in paused.items() if state.error is not None
+    }
     in_sessions = [call for session in owner.sessions.by_address.values() for call in session.calls.values()]
-    assert {*in_sessions} == {call for call in calls if call.state == SENT and call.detail[1]}
-    assert all(call.holds >= 0 for call in calls)
+    assert {*in_sessions} == {call for call in calls if isinstance(call.state, Sent)}
+    assert all(count > 0 for call in calls for count in call.holders.values())
+    assert not unheld(owner), "a call without holders is gone"
+
+
+def unheld(owner: CallOwner) -> list[str]:
+    """Return the calls that are over, and that nobody needs: not as a step, nor to make a result again."""
+    over = (call for call in owner.table.calls.values() if call.is_over and not call.header.is_step)
+    return [call.id for call in over if not call.holders and call not in owner.blobs._made_into]
 
 
 def check_cached_keys(cached: CachedKeys) -> None:

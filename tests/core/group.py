@@ -12,10 +12,10 @@ from typing import Any
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.calls.effects import Effects, Write
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.executing.outcomes import Outcomes
 from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import LimitSettings
@@ -143,7 +143,8 @@ class Group:
         policy, nonce = load_policy(self.config.policy), next(self._numbers) << 40
         self.owner = CallOwner(self.config, self.table, policy, random.Random(1), nonce, 1.6e9)
         self.dispatcher, self.calls = self.owner.dispatcher, self.owner.table.calls
-        self.dispatcher.plans = self.plans
+        self.dispatcher.plans.update(self.plans)
+        self.plans = self.dispatcher.plans
         for name, settings in self.limits.items():
             self.owner.rules.set_limit(name, settings)
 
@@ -164,7 +165,7 @@ class Group:
         owner, effects, runs = self.owner, self.owner.effects, []
         while owner.due_at() <= self.now:
             owner.release_due(self.now)
-        while self.dispatcher.send_waiting(self.now):
+        while owner.send_waiting(self.now):
             pass
         owner.results.callers.flush(self.now)
         owner.blobs.flush()

@@ -71,7 +71,7 @@ class Pipelines(Group):
     def release(self, *ids: str, all_others: bool = False) -> None:
         results = self.owner.results
         release = pb.Release(caller=CLIENT, ids=ids, all_others=all_others)
-        results.release(results.futures.release(release), self.now)
+        results.release_futures(release, self.now)
         self.flush()
 
     def lose(self, tid: int) -> list[RunRequest]:
@@ -81,7 +81,7 @@ class Pipelines(Group):
         return self.later(self.config.scheduler.executor_timeout_s + AWAY_S + 2)
 
     def locate(self, id: str, unreachable: str = "") -> cb.Value:
-        answer = self.owner.locate(id, unreachable, self.now)
+        answer = self.owner.inputs.locate(id, unreachable, self.now)
         self.flush()
         return cb.Value.FromString(answer)
 

@@ -25,12 +25,12 @@ from ray_sched.client.calls import answer_stream, in_flight, stored_results
 from ray_sched.client.options import Options
 from ray_sched.config import Config
 from ray_sched.core import clock
-from ray_sched.core.calls import attempts
 from ray_sched.core.calls import call as call_module
 from ray_sched.core.calls.callers import KEPT_S
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.jobs import ledger
+from ray_sched.core.owner import attempts
 from ray_sched.core.policies import load_policy
 from ray_sched.ingress import earlier_files, handler, job_handler
 from ray_sched.wire import calls_pb2 as pb
@@ -67,7 +67,7 @@ POLICY: Final = load_policy(CONFIG.policy)
 """Loading it takes as long as a seed. It has no state."""
 SHORTER: Final = (
     (clock, "SETTLE_S", simulated_clocks.SETTLE_S),
-    (ledger, "SHELVED_S", 2.5),
+    (handler, "SHELVED_S", 2.5),
     (ledger, "NEARLY_DUE_S", 1.0),
     (streams, "MAX_UNREAD_ITEMS", 4),
 )

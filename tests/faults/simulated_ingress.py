@@ -124,6 +124,9 @@ class Ingress(Process):
         except Killed:
             self.die()
             return
+        if handler.executors.is_restored:
+            unheld = table.without_holders(handler.owner)
+            require(not unheld, "a call without holders is gone", unheld)
         if (due_at := max(handler.due_at(), now + 1e-6)) < self._wakes_at:
             self._wakes_at = due_at
             self.after(due_at - now, self._wake)

@@ -180,7 +180,7 @@ class Rules:
             self._world.seen[f"an executor is {'silent' if change.error == SILENT else 'gone'}"] += 1
             self.given_up.add((run.session, run.number))
             executor = self._world.executors[run.executor]
-            is_well = executor.is_up and executor.session == run.session
+            is_well = executor.is_up and executor.session == run.session and not self._world.clocks.spread_s
             was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[change.id]
             require(not (is_well and was_well), "no call of a healthy executor is given up", change.id)
 

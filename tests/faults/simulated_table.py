@@ -6,13 +6,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import ARGUMENTS, HELD, SENT, STEPS, Call
-from ray_sched.core.calls.owner import CallOwner
-from ray_sched.core.calls.table import CallTable, Record
+from ray_sched.core.calls import records
+from ray_sched.core.calls import states as events
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.records import Record
+from ray_sched.core.calls.states import Held, NeedsArguments, RunsSteps, Sent
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.ingress.handler import CallHandler
 from ray_sched.wire import calls_pb2 as pb
+from tests.core.checks import unheld
 
 ACCEPTED, REFUSED, SENT_OFF, HANDED_OVER = "accepted", "refused", "sent", "handed over"
 CANCELLED, REPEATED, MADE_AGAIN, ENDED, LOADED = "cancelled", "repeated", "made again", "ended", "loaded"
@@ -23,7 +27,7 @@ _MEANINGS: Final = {
     events.CANCEL: CANCELLED,
     events.REMAKE: MADE_AGAIN,
 }
-ALL_EVENTS: Final = (*sorted(events.TRANSITIONS), events.REWRITE, events.ITEM, events.READ)
+ALL_EVENTS: Final = (*sorted(events.TRANSITIONS), records.REWRITE, records.ITEM, records.READ)
 
 
 class Run(NamedTuple):
@@ -59,9 +63,9 @@ class Replica:
         event, ids, at, detail, values = record
         changes = []
         for position, id in enumerate(ids):
-            if event == events.ADD and values[position]:  # steps have no arguments
+            if event == records.ADD and values[position]:  # steps have no arguments
                 changes.append(Change(ACCEPTED, id, at, values[position]))
-            elif event == events.RESTORE:
+            elif event == records.RESTORE:
                 changes.append(Change(LOADED, id, at, values[position][0]))
             elif event == events.RETRY:
                 changes.append(Change(REPEATED, id, at, error=detail[2], run=_run_of(self._table.calls[id])))
@@ -91,14 +95,14 @@ def _end_of(call: Call, at: float, outcome: int, error: str, value: Any) -> Chan
 
 
 def _run_of(call: Call) -> Run | None:
-    is_with_ours = call.state == SENT and call.detail[1]
-    return Run(call.detail[0][0], call.detail[1], call.value) if is_with_ours else None
+    state = call.state
+    return Run(state.executor, state.session, call.run) if isinstance(state, Sent) else None
 
 
 def _rows(table: CallTable) -> list[tuple[Any, ...]]:
     return [
-        (id, c.header.raw, c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.inputs,
-         table.unread.get(c) or None)
+        (id, c.header.raw, c.arguments, c.came_at, c.state, _run_of(c), c.result, c.failures, c.marks,
+         c.inputs, table.unread.get(c) or None)
         for id, c in table.calls.items()
     ]  # fmt: skip
 
@@ -120,15 +124,21 @@ def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
     """Yield each open call's id, whether it may be waiting for its arguments, and its state."""
     for call in owner.table.calls.values():
         if not call.is_over:
-            may_lack_arguments = call.state == HELD and call.detail[0] in (ARGUMENTS, STEPS)
-            yield call.id, may_lack_arguments, (call.state, call.detail)
+            may_lack_arguments = isinstance(call.state, (NeedsArguments, RunsSteps))
+            yield call.id, may_lack_arguments, call.state
 
 
 def waits_behind_arguments(owner: CallOwner, now: float) -> bool:
     """Return whether a call needs the result of one that still has time to get its arguments."""
     calls = owner.table.calls
-    inputs = (calls[id] for call in calls.values() if call.state == HELD for id in call.inputs if id in calls)
-    return any(each.state == HELD and each.detail[0] == ARGUMENTS and now < each.detail[1] for each in inputs)
+    held = (call for call in calls.values() if isinstance(call.state, Held))
+    inputs = (calls[id] for call in held for id in call.inputs if id in calls)
+    return any(isinstance(each.state, NeedsArguments) and now < each.state.until for each in inputs)
+
+
+def without_holders(owner: CallOwner) -> list[str]:
+    """Return the calls that should have left the table."""
+    return unheld(owner)
 
 
 def large_results(owner: CallOwner) -> list[tuple[str, str, str]]:
@@ -148,12 +158,12 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
     """Return what the Ingress still has, by subject. `accepted` has the calls that it has not refused."""
     owner, waiting, results = handler.owner, handler.owner.dispatcher.waiting, handler.owner.results
     left = {
-        "calls": [(call.id, call.state, call.holds) for call in owner.table.calls.values()],
-        "holds": [call.id for call in owner.table.forgotten if call.holds and call.id in accepted],
+        "calls": [(call.id, call.state, call.holders) for call in owner.table.calls.values()],
+        "holds": [call.id for call in owner.table.forgotten if call.holders and call.id in accepted],
         "sessions": owner.sessions.by_address,
         "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
-        "timers": owner.timers,
-        "DAGs": owner._dag_runs,
+        "timers": owner.pauses.timers,
+        "DAGs": owner.dag_runs.by_name,
         "keys": results.keys._calls or results.keys.latest or results.keys._ended,
         "waiting callers": results._watchers or results._unwritten,
         "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),

@@ -13,12 +13,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from ray_sched.core.calls import table
-from ray_sched.core.calls.attempts import Attempts
+from ray_sched.core.calls import records
 from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.callers import Callers
-from ray_sched.core.calls.dispatch import Dispatcher
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.clock import SteadyClock
@@ -27,6 +24,9 @@ from ray_sched.core.jobs.clock_steps import ClockSteps
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
+from ray_sched.core.owner import attempts
+from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.rules import NamedLimit
 from ray_sched.ingress.call_requests import CallRequests
@@ -129,17 +129,19 @@ class Bug(NamedTuple):
 
 BUGS = {
     "one retry too many": Bug(
-        Attempts, "_fail", "< header.options.retries", "<= header.options.retries", "runs more often"
+        attempts, "_has_attempts_left", "< call.header.retries", "<= call.header.retries", "runs more often"
     ),
     "a restart forgets keys": Bug(
-        CallOwner, "_restore_indexes", "if call.header.key and", "if False and", "runs more often"
+        Restoring, "_indexes", "if call.header.key and", "if False and", "runs more often"
     ),
     "an executor does not save a start": Bug(Outcomes, "start", "self._save(", "(", "runs more often"),
     "a lost run is not reported": Bug(Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
     "Ray's verdict is ignored": Bug(
         Sessions, "on_died", "now + SUCCESSOR_S", "now + 60", "an executor that is gone"
     ),
-    "a snapshot lacks the attempts": Bug(table, "_fields_of", "c.failures", "0", "a restored table equals"),
+    "a snapshot lacks the attempts": Bug(
+        records, "fields_of", "call.failures", "0", "a restored table equals"
+    ),
     "an ended program holds its results": Bug(Callers, "_close", "self._let_go(", "(", "nothing leaks"),
     "large results are not removed": Bug(Blobs, "flush", "remove=names", "", "nobody needs is removed"),
     "a limit admits all calls": Bug(
@@ -165,7 +167,7 @@ BUGS = {
     "a cancel does not wait for the disk": Bug(
         CallRequests,
         "_cancel",
-        "self._owner.is_durable and",
+        "self._owner.mode.is_durable and",
         "False and",
         "a cancel is on the disk",
         DELAYED,
@@ -180,7 +182,12 @@ BUGS = {
         Ledger, "_load_due", "self.unix_s(now) + NEARLY_DUE_S", "0", "every accepted call ends", DELAYED
     ),
     "a loaded job does not wait": Bug(
-        Ledger, "_load", "max(call.detail[1], now)", "now", "before its time", DELAYED
+        Ledger,
+        "_load",
+        "max(self._pause_of(row, call.header, now).until, now)",
+        "now",
+        "before its time",
+        DELAYED,
     ),
     "a short step of the clock counts": Bug(
         SteadyClock, "follow", "if is_step and", "if False and", "before its time", STEPPING

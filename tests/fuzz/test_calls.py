@@ -18,8 +18,9 @@ import pytest
 from google.protobuf.message import Message
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import QUEUED, SENT, Call
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.effects import Write
+from ray_sched.core.calls.states import Queued, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.updates import Update
 from ray_sched.errors import RaySchedError
@@ -219,13 +220,13 @@ class Fuzzed:
         restored.restore(record for records in self.files.journal.records() for record in records)
         assert [*map(_content, restored.calls.values())] == [*map(_content, calls.values())]
         waiting, sessions = self.owner.dispatcher.waiting, self.owner.sessions.by_address.values()
-        assert {*waiting} == {call for call in calls.values() if call.state == QUEUED}
+        assert {*waiting} == {call for call in calls.values() if isinstance(call.state, Queued)}
         assert (waiting.count, waiting.bytes) == (
             len([*waiting]),
             sum(len(call.arguments) for call in waiting),
         )
         sent = {call for session in sessions for call in session.calls.values()}
-        assert sent == {call for call in calls.values() if call.state == SENT and call.detail[1]}
+        assert sent == {call for call in calls.values() if isinstance(call.state, Sent)}
 
     def end_all_calls(self) -> None:
         """Let executors work that tell the truth, for as long as anything is kept."""
@@ -250,8 +251,8 @@ def _content(call: Call) -> tuple[Any, ...]:
         call.header.raw,
         call.arguments,
         call.state,
-        call.detail,
-        call.value,
+        call.run if isinstance(call.state, Sent) else None,
+        call.result,
         call.failures,
         call.marks,
     )
@@ -286,7 +287,7 @@ def test_a_key_stays_with_a_call_that_is_continued(tmp_path: Path) -> None:
         fuzzed._status(0)
         fuzzed._request(fuzzed.handler.requests.on_dag_call, call)
         (first,) = fuzzed.owner.table.calls.values()
-        fuzzed._status(0, [pb.Report(runs=[first.value], values=[dumps(1)])])
+        fuzzed._status(0, [pb.Report(runs=[first.run], values=[dumps(1)])])
         assert first.header.name == "tree"
         fuzzed.flush_and_check()
         fuzzed.restart()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.calls.call import QUEUED
+from ray_sched.core.calls.states import QUEUED
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.core.slices import SLICE, Work
@@ -244,7 +244,7 @@ def test_calls_wait_for_as_long_as_a_restart_takes(heads: Heads, monkeypatch: py
         handler.tick(head.now)
         handler.flush(head.now)
     handler.tick(head.now)
-    assert [reply.reason for reply in head.replies] == [""] and head.calls["new"].state == QUEUED
+    assert [reply.reason for reply in head.replies] == [""] and head.calls["new"].state.phase == QUEUED
     assert head.calls["first"].failures == 0 and not head.calls["first"].is_over
     check_calls(head.owner)
 

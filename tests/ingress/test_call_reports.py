@@ -42,7 +42,8 @@ def test_a_trace_has_each_attempt_but_not_the_text_of_an_error() -> None:
     group.end(*group.call(id="1", retries=1), error="ValueError: private")
     group.end(*group.later(1.0), error="KeyError: private")
     lines = trace(group, "1")
-    assert "attempt 1 has failed: ValueError" in lines and lines[-1] == "failed: KeyError"
+    assert "attempt 1 has failed: ValueError" in lines and lines[-2] == "failed: KeyError"
+    assert lines[-1] == "call 1 of f is done: it is kept for an answer that a program has not confirmed"
     assert "private" not in "".join(lines)
 
 

@@ -85,7 +85,7 @@ def test_a_run_is_in_the_journal_before_it_is_sent(ingress: Ingress, loop: Any, 
     following = Ingress(tmp_path, ingress.node).begin()
     assert following.finish_all() == ["1"]
     history = following.handler.owner.table.calls["1"].history()
-    assert [event for _, event, _ in history] == ["end", "send", "return", "send"]
+    assert [each.event for each in history] == ["end", "send", "return", "send"]
 
 
 def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: Ingress) -> None:

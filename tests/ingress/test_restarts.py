@@ -8,10 +8,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import DONE, QUEUED, SENT, Call, header_of
-from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.call import Call, header_of
 from ray_sched.core.calls.sessions import SUCCESSOR_S
+from ray_sched.core.calls.states import DONE, QUEUED, SENT
 from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy
@@ -45,7 +46,7 @@ class Ingress:
     def report(self, address: Address) -> None:
         status = internal_pb2.ThreadStatus(ip=address[0], tid=address[1], running=True, session=1, pid=PID)
         self.executors.on_status(status.SerializeToString(), 0.0)
-        self.owner.dispatcher.send_waiting(0.0)
+        self.owner.send_waiting(0.0)
 
 
 @pytest.mark.parametrize("knows_pin", [False, True])
@@ -54,9 +55,9 @@ def test_a_restored_call_of_a_dag_waits_for_the_first_executor(knows_pin: bool) 
     if knows_pin:
         ingress.table.pinned(HERE, "f", 0.0)
     call = ingress.restore_call()
-    assert call.state == QUEUED
+    assert call.state.phase == QUEUED
     ingress.report(HERE)
-    assert (call.state, call.detail[:2]) == (SENT, ((HERE,), 1))
+    assert (call.state.executor, call.state.session) == (HERE, 1)
 
 
 @pytest.mark.parametrize(
@@ -71,4 +72,4 @@ def test_the_next_process_is_awaited_on_this_machine(
     died_at = CONFIG.scheduler.executor_timeout_s - 1 if state == SENT else 0.0
     ingress.executors.died(address, will_restart, PID, died_at)
     ingress.owner.tick(died_at + SUCCESSOR_S)
-    assert call.state == state
+    assert call.state.phase == state

@@ -9,8 +9,8 @@ from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
 from ray_sched.core.calls.effects import Sends
 from ray_sched.core.calls.original_messages import CALL, SCHEDULE, OriginalCall, split
-from ray_sched.core.calls.owner import CallOwner
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.pins.events import (
     Effect,
     PinRequest,
@@ -80,7 +80,8 @@ class SchedulerWorld:
         config = config_of(policy, local=is_near)
         self._table = ExecutorTable(config)
         self._owner = CallOwner(config, self._table, load_policy(policy), self._rng, 0, 0.0)
-        self._owner.dispatcher.plans = self.plans
+        self._owner.dispatcher.plans.update(self.plans)
+        self.plans = self._owner.dispatcher.plans
         self.do_restart()
 
     # --- executors ---
@@ -254,7 +255,7 @@ class SchedulerWorld:
         self._owner.continue_dag(continuation, self._now)
 
     def _flush(self, show: Callable[[Sends], None]) -> None:
-        self._owner.dispatcher.send_waiting(self._now)
+        self._owner.send_waiting(self._now)
         effects = self._owner.effects
         if effects.to_originals:
             show(effects.to_originals)

@@ -31,8 +31,8 @@ from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.attempts import pause_s
 from ray_sched.core.calls.call import header_of
+from ray_sched.core.owner.attempts import pause_s
 from ray_sched.errors import (
     BadMessageError,
     FunctionNotFoundError,

@@ -40,8 +40,9 @@ from ray_sched.client.transport.presence import Presence, at_exit, ends_normally
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.config import SchedulerConfig
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.call import DONE, SENT, header_of
+from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.core.calls.states import DONE, SENT
 from ray_sched.errors import BadMessageError, CallCancelledError, NotRunningError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S

@@ -19,10 +19,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Holder, Result
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.sessions import ExecutorSession
-from ray_sched.core.calls.table import STORE, CallTable
+from ray_sched.core.calls.states import STORE
+from ray_sched.core.calls.table import CallTable
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -159,7 +160,8 @@ class Blobs:
                 self._made_into[each] -= 1
                 if not self._made_into[each]:
                     del self._made_into[each]
-                    calls += [each] * (each.is_over and not each.holds)
+                    if each.is_over and not each.holders:
+                        calls.append(each)
         return [*reversed(unused)]
 
     def answer(self, blob: Blob) -> bytes:
@@ -205,10 +207,10 @@ class Blobs:
                 self._ask(blob, now)
         else:
             blob.error, blob.asked_at, call = kept.error, now, blob.call
-            if not kept.error and not blob.key and call.is_over:
+            if not kept.error and not blob.key and call.has_ended:
                 blob.key = BLOBS + blob.name
                 answer = answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
-                self._table.transition([call], STORE, now, call.detail, [answer])
+                self._table.transition([call], STORE, now, call.state, results=[Result(answer)])
             self._settle(blob)
 
     def _lose(self, blob: Blob, ip: str) -> None:
@@ -324,7 +326,7 @@ class Blobs:
 
 
 class HeldFutures:
-    """The calls with blobs whose futures each client has. Each call has one hold for its future.
+    """The calls with blobs whose futures each client has. Each of these calls has the holder `FUTURE`.
 
     This is not in the journal: a client that sees a restart looks these calls up again. Until it has had
     the time for that, it counts as having all its calls with blobs.
@@ -349,7 +351,7 @@ class HeldFutures:
             self._unclaimed[caller][1].discard(call.id)
         if call.id not in calls:
             calls[call.id] = call
-            call.holds += 1
+            call.add_holder(Holder.FUTURE)
 
     def on_heard(self, caller: str, now: float) -> None:
         if caller in self._calls:
@@ -359,7 +361,7 @@ class HeldFutures:
             self._unclaimed[caller] = min(until, now + CLAIM_S), ids
 
     def release(self, release: pb.Release) -> list[Call]:
-        """Return the calls that lose a hold, as the following methods do."""
+        """Return the calls that have to lose that holder, as the following methods do."""
         caller = release.caller
         calls = self._calls.get(caller, {})
         ids = calls.keys() - {*release.ids} if release.all_others else release.ids

@@ -3,34 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Final, Protocol
 
 from ray_sched.core.calls.destination import ONCE, Destination
+from ray_sched.core.calls.states import EXPAND, IN_QUEUE, SEND, Ended, HandedOver, Paused, State, Transition
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
-
-HELD: Final = "held"
-"""The call waits for something other than an executor. Its `detail` begins with one of the reasons below."""
-QUEUED: Final = "queued"
-"""The call waits for an executor with room. Only these calls make a cluster grow."""
-SENT: Final = "sent"
-"""The call is on its way to an executor, or there. Its `detail` is a `Sent`."""
-DONE: Final = "done"
-"""The call has a result or an error, which somebody still needs. Its `detail` is an `Ended`."""
-
-PAUSE: Final = "pause"
-"""Held until its next attempt, or a job until its first. The time follows, and the last error if any."""
-ARGUMENTS: Final = "arguments"
-"""Held until its client sends arguments that need no files. The deadline follows."""
-INPUTS: Final = "inputs"
-"""Held until the calls whose results it needs have them: see `inputs.py`."""
-RULES: Final = "rules"
-"""Held until it gets its lock and its limit: see `placement/rules.py`."""
-STEPS: Final = "steps"
-"""Held while the functions of a DAG with branches run, as calls of their own. A serial number and the DAG
-follow."""
 
 MAX_CACHED_BYTES: Final = 10_000
 
@@ -38,23 +20,40 @@ CallerId = bytes | str
 """Who takes turns in the queue: a client's address for results, or its connection."""
 
 
-class Sent(NamedTuple):
-    """The table has these fields as a plain tuple, because the journal takes no other."""
+class Holder(str, Enum):
+    """Who needs a call, and so keeps it in the table. `ray-sched why` shows the values."""
 
-    executors: tuple[tuple[str, int], ...]
-    """One; for a DAG on original executors, that of each function."""
-    session: int
-    """The executor's; 0 for original executors, which do not report what becomes of a call."""
-    candidates: tuple[tuple[int, int], ...]
-    """For each of `executors`: how many were available, and how many overloaded."""
+    CALLER = "an answer that a program has not confirmed"
+    FUTURE = "the future of its large result"
+    CALL = "a call that needs its result"
+    KEY = "its key"
+    ROW = "its row on the disk, which is not final yet"
+    JOB = "a job whose row needs its result"
+    WRITE = "a write of its result to the store"
+    EXECUTOR = "an original executor"
+    TIME = "a time in which programs may ask for it"
 
 
-class Ended(NamedTuple):
-    """A plain tuple in the table, as `Sent` is."""
+@dataclass(slots=True)
+class Result:
+    """What a call has ended with."""
 
-    kind: int
-    """An `Outcome.Kind`: DONE, FAILED, CANCELLED or NOT_RUN."""
-    error: str
+    answer: bytes
+    """What its caller gets: see `wire/answer_forms.py`."""
+    is_kept: bool = False
+    """True if the store gets it, even if no option of the call asks for that."""
+    lattice_type: int = 0
+    stored: bytes = b""
+    """What the store gets, if that is not `answer`. It is a lattice if there is a `lattice_type`."""
+
+
+NO_RESULT: Final = Result(b"")
+
+
+class Queue(Protocol):
+    """What a call needs to know of the `CallQueue` in which it waits."""
+
+    kind: str
 
 
 class Header:
@@ -91,8 +90,8 @@ class Header:
         """Whether others are told of its transitions."""
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
-        self.derived: dict[Any, Header] = {}
-        """The headers of its steps."""
+        self.derived: dict[tuple[bytes, int, bool], Header] = {}
+        """The headers of its steps: see `DagRun.header_of`."""
 
     def key_of(self, call_id: str) -> str:
         """Return the key at which a call's result is stored, if it is."""
@@ -103,6 +102,11 @@ class Header:
         if self.is_dag:
             return [*parse(cb.DagCall, arguments).function_args.values()]
         return [parse(cb.Arguments, arguments)]
+
+    def with_depth(self, depth: int) -> Header:
+        fields = pb.CallHeader.FromString(self.raw)
+        fields.depth = depth
+        return header_of(fields.SerializeToString())
 
     def destination(self, call_id: str) -> Destination:
         return self.to._replace(call_id=call_id, key=self.key_of(call_id))
@@ -120,8 +124,8 @@ class Call:
     """Only `CallTable` changes the fields up to `inputs`. Times are seconds of the node's monotonic clock."""
 
     __slots__ = (  # noqa: RUF023  # in the order of their meaning
-        "id", "header", "arguments", "came_at", "state", "detail", "value", "failures", "marks", "events",
-        "inputs", "turn", "queue", "holds", "input_bytes",
+        "id", "header", "arguments", "came_at", "state", "run", "result", "failures", "marks", "latest",
+        "inputs", "turn", "queue", "holders", "input_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -132,51 +136,79 @@ class Call:
         self.arguments = arguments
         """Serialized, as in `Batch`. Empty once they cannot be needed again."""
         self.came_at = came_at
-        self.state = QUEUED
-        self.detail: Any = None
-        """What belongs to the state. The calls of a batch share it."""
-        self.value: Any = None
-        """If SENT, the number of its run. If DONE, its answer; or that, a lattice's type, and what to
-        store."""
+        self.state: State = IN_QUEUE
+        self.run = 0
+        """The number of its run, while it is `Sent`."""
+        self.result = NO_RESULT
+        """Set while it is `Ended`."""
         self.failures = 0
         """Attempts that count against `retries`."""
         self.marks: tuple[str, ...] = ()
-        """The events of `table.MARKS` that have happened to it."""
-        self.events: Any = None
-        """Its latest transition: the one before it, the time, the event, and the detail."""
+        """The events of `states.MARKS` that have happened to it."""
+        self.latest: Transition | None = None
+        """The last entry of its history."""
         self.inputs: tuple[str, ...] = ()
         """The ids of the calls whose results it needs."""
         self.turn = header.turn or turn
-        self.queue: Any = None
-        """The queue in which it waits."""
-        self.holds = 0
-        """How many parts of the Ingress still need it."""
+        self.queue: Queue | None = None
+        self.holders: dict[Holder, int] = {}
+        """How many holders of each kind it has. `Holds` releases them."""
         self.input_bytes = 0
         """What its inputs add to each run."""
 
+    def add_holder(self, holder: Holder) -> None:
+        self.holders[holder] = self.holders.get(holder, 0) + 1
+
+    def remove_holder(self, holder: Holder) -> None:
+        """Raises KeyError if the call has no such holder."""
+        if others := self.holders.pop(holder) - 1:
+            self.holders[holder] = others
+
+    @property
+    def has_ended(self) -> bool:
+        return isinstance(self.state, Ended)
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.outcome == pb.Outcome.DONE
+
+    @property
+    def outcome(self) -> int | None:
+        """The `Outcome.Kind` with which it has ended; None in all other states."""
+        return self.state.kind if isinstance(self.state, Ended) else None
+
     @property
     def is_over(self) -> bool:
-        """Whether it is DONE, or with original executors, which do not report its end."""
-        return self.state == DONE or (self.state == SENT and not self.detail[1])
+        """True if it has ended, or is with original executors, which do not report its end."""
+        return isinstance(self.state, (Ended, HandedOver))
 
     @property
     def answer(self) -> bytes:
-        """What its caller gets, if it is DONE."""
-        answer: bytes = self.value if type(self.value) is bytes else self.value[0]
-        return answer
+        return self.result.answer
 
     @property
-    def parts(self) -> tuple[bytes, int, bytes]:
-        """If it is DONE: its answer, the type of the lattice to store, and what to store if that differs."""
-        return (self.value, 0, b"") if type(self.value) is bytes else self.value
+    def latest_event(self) -> str:
+        """The event of its latest transition; "" if it has had none."""
+        return "" if self.latest is None else self.latest.event
 
-    def history(self) -> Iterator[tuple[float, str, Any]]:
-        """Yield the time, the event and the detail of each transition, the latest first."""
-        events = self.events
-        while events is not None:
-            events, at, event, detail = events
-            yield at, event, detail
+    @property
+    def changed_at(self) -> float:
+        """The time of its latest transition, or of its acceptance."""
+        return self.came_at if self.latest is None else self.latest.at
+
+    @property
+    def last_error(self) -> str:
+        """The error of its latest failed attempt, as far as its history has it."""
+        pauses = (each.state for each in self.history() if isinstance(each.state, Paused))
+        return next((pause.error for pause in pauses if pause.error is not None), "")
+
+    def history(self) -> Iterator[Transition]:
+        """Yield its transitions, the latest first."""
+        transition = self.latest
+        while transition is not None:
+            yield transition
+            transition = transition.before
 
     def sent_at(self) -> float | None:
         """Return when its latest attempt began; None if there was none."""
-        return next((at for at, event, _ in self.history() if event in ("send", "expand")), None)
+        return next((each.at for each in self.history() if each.event in (SEND, EXPAND)), None)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import itertools
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.numbering import Outgoing
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -54,17 +55,17 @@ class _Stream:
 
 
 class Callers:
-    """`release` gets the calls whose answers are no longer needed. `first_stream` is a random number."""
+    """`first_stream` is a random number."""
 
     def __init__(
         self,
         effects: Effects,
-        release: Callable[[Sequence[Call], float], None],
+        holds: Holds,
         max_bytes: int,
         first_stream: int,
     ) -> None:
         self._effects = effects
-        self._release = release
+        self._holds = holds
         self._max_bytes = max_bytes
         self._bytes = 0
         self._stream_ids = itertools.count(first_stream)
@@ -88,7 +89,7 @@ class Callers:
             stream.calls += calls
             stream.size += size
             for call in calls:
-                call.holds += 1
+                call.add_holder(Holder.CALLER)
             self._unsent[stream] = None
 
     def progress(self, to: Recipient, id: str, progress: cb.Progress, now: float) -> None:
@@ -168,11 +169,11 @@ class Callers:
     def _let_go(self, messages: list[tuple[bytes, list[Call]]], now: float) -> None:
         calls = [call for _, of_message in messages for call in of_message]
         self._bytes -= 2 * sum([len(body) for body, _ in messages]) + CALL_BYTES * len(calls)
-        self._release(calls, now)
+        self._holds.release(calls, Holder.CALLER, now)
 
     def _close(self, stream: _Stream, now: float) -> None:
         del self._streams[stream.recipient[0]]
         self._unsent.pop(stream, None)
         self._let_go(stream.sent.confirm(stream.sent.last), now)
-        self._release(stream.calls, now)
+        self._holds.release(stream.calls, Holder.CALLER, now)
         self._effects.closed.append(stream.recipient[1])

@@ -1,6 +1,6 @@
 """The calls that were handed over to original executors.
 
-These store the result, or send it to the caller, and never say so. So such a call stays SENT until a
+These store the result, or send it to the caller, and never say so. So such a call stays `HandedOver` until a
 time-out. If one of its executors ends before that, an error is stored for it, which gives way to a result.
 The call then stays in the table for a while, so that the next Ingress stores the error if this one is killed.
 """
@@ -13,10 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
-from ray_sched.core.calls.call import Call
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.results import Results
-from ray_sched.core.calls.table import GIVE_UP, CallTable
+from ray_sched.core.calls.states import GIVE_UP, HandedOver
+from ray_sched.core.calls.table import CallTable
 from ray_sched.core.placement.executor import Address
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -30,19 +33,22 @@ EXECUTOR_ENDED: Final = "the executor ended before this call was done"
 INGRESS_ENDED: Final = "the scheduler ended before this call was done; the call may have run"
 
 
-class HandedOver:
-    def __init__(self, table: CallTable, results: Results, effects: Effects, timeout_s: float) -> None:
+class HandedOverCalls:
+    def __init__(
+        self, config: Config, table: CallTable, holds: Holds, results: Results, effects: Effects
+    ) -> None:
         self._table = table
+        self._holds = holds
         self._results = results
         self._effects = effects
-        self._timeout_s = timeout_s
+        self._timeout_s = config.scheduler.silent_call_timeout_s
         self._calls: OrderedDict[Call, float] = OrderedDict()
         """With the times at which they were sent."""
         self._last_restored_at = -math.inf
 
     def add(self, call: Call, now: float) -> None:
         self._calls[call] = now
-        call.holds += 1
+        call.add_holder(Holder.EXECUTOR)
         if call.header.key:
             self._results.keys.on_ended(call)
         self._results.hand_over(call, now)
@@ -51,11 +57,11 @@ class HandedOver:
         """A call has come back as its continuation. Returns False if it is not one of these."""
         if self._calls.pop(call, None) is None:
             return False
-        call.holds -= 1
+        call.remove_holder(Holder.EXECUTOR)
         return True
 
     def executors(self) -> set[Address]:
-        return {address for call in self._calls for address in call.detail[0]}
+        return {address for call in self._calls for address in _executors_of(call)}
 
     def latest_keys(self, dags: Iterable[str]) -> dict[str, set[str]]:
         """Return by DAG where its latest calls store their results. Executors run calls in their order."""
@@ -67,7 +73,7 @@ class HandedOver:
         return keys
 
     def on_executor_ended(self, address: Address, now: float) -> None:
-        self._fail(lambda call: address in call.detail[0], EXECUTOR_ENDED, now)
+        self._fail(lambda call: address in _executors_of(call), EXECUTOR_ENDED, now)
 
     def on_between_calls(self, address: Address, now: float) -> None:
         """An executor reports to this Ingress for the first time, so it runs no one-shot call of an earlier
@@ -75,7 +81,7 @@ class HandedOver:
 
         def is_over(call: Call) -> bool:
             is_earlier = self._calls[call] <= self._last_restored_at
-            return is_earlier and not call.header.is_dag and address in call.detail[0]
+            return is_earlier and not call.header.is_dag and address in _executors_of(call)
 
         self._fail(is_over, EXECUTOR_ENDED, now)
 
@@ -85,17 +91,17 @@ class HandedOver:
         for _ in range(len(calls)):
             call, at = next(iter(calls.items()))
             if len(calls) <= MAX_CALLS and (
-                now - at < self._timeout_s or any(map(is_silent, call.detail[0]))
+                now - at < self._timeout_s or any(map(is_silent, _executors_of(call)))
             ):
                 break
             ended.append(calls.popitem(last=False)[0])
-        self._results.release(ended, now)
+        self._holds.release(ended, Holder.EXECUTOR, now)
 
     def restore(self, calls: Sequence[Call], now: float) -> None:
         """Go on with the calls that an earlier process has handed over."""
         self._results.keep(calls, now)
-        for call in sorted(calls, key=lambda call: call.events[1]):
-            self.add(call, min(now, call.events[1]))
+        for call in sorted(calls, key=lambda call: call.changed_at):
+            self.add(call, min(now, call.changed_at))
         self._fail(lambda call: GIVE_UP in call.marks, INGRESS_ENDED, now)
         last = self._last_restored_at = max(self._calls.values(), default=-math.inf)
         # A continuation may have come back to that process.
@@ -111,7 +117,11 @@ class HandedOver:
         for call in lost:
             del self._calls[call]
             self._effects.fallbacks.append((call.header.destination(call.id), error))
-        if unmarked := [call for call in lost if GIVE_UP not in call.marks]:
-            self._table.transition(unmarked, GIVE_UP, now)
+            if GIVE_UP not in call.marks:
+                self._table.mark(call, GIVE_UP, now)
         self._results.keep(lost, now)
-        self._results.release(lost, now)
+        self._holds.release(lost, Holder.EXECUTOR, now)
+
+
+def _executors_of(call: Call) -> tuple[Address, ...]:
+    return call.state.executors if isinstance(call.state, HandedOver) else ()

@@ -1,6 +1,6 @@
 """Calls that need the results of other calls, their *inputs*.
 
-Such a call is HELD until all its inputs have results. It holds them until it ends, and gets their answers
+Such a call is held until all its inputs have results. It holds them until it ends, and gets their answers
 with each run. It fails with the first input that fails, without an attempt.
 
 | a large input | the call |
@@ -13,19 +13,21 @@ with each run. It fails with the first input that fails, without an attempt.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.blobs import Blob, Blobs, why_not_again
-from ray_sched.core.calls.call import DONE, HELD, INPUTS, Call
-from ray_sched.core.calls.table import FORGOTTEN, HOLD, REMAKE, CallTable
+from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.holds import Holds
+from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
+from ray_sched.core.calls.table import CallTable
+from ray_sched.errors import NoResourcesError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
-from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
-WAITS: Final = (INPUTS,)
+WAITS: Final = NeedsInputs()
 LOST: Final = "its result was lost with its machine"
 BLOCKED: Final = f"{LOST}; making it again needs the limit or the lock that this DAG has"
 FREED: Final = "its result is needed to make a lost one again, but was removed"
@@ -43,15 +45,7 @@ class InputError(NamedTuple):
 
 
 class Inputs:
-    """`find` returns a call by its id. `release` takes a hold off calls."""
-
-    def __init__(
-        self,
-        table: CallTable,
-        blobs: Blobs,
-        find: Callable[[str], Call | None],
-        release: Callable[[Sequence[Call], float], None],
-    ) -> None:
+    def __init__(self, table: CallTable, blobs: Blobs, holds: Holds, *, has_ledger: bool = False) -> None:
         self.due: deque[Call] = deque()
         """Calls that were held here, for `check`. With a queue, a long chain needs no recursion."""
         self.waiting: dict[Call, int] = {}
@@ -60,12 +54,12 @@ class Inputs:
         """Of their arguments."""
         self.of: dict[Call, list[Call]] = {}
         """The inputs of each open call."""
-        self.on_ended: Callable[[Sequence[Call]], None] = lambda calls: None
-        """Gets the calls that have ended, while any call has inputs."""
+        self.ended: list[Call] = []
+        """For the ledger, which empties it: the inputs that have ended."""
         self._table = table
         self._blobs = blobs
-        self._find = find
-        self._release = release
+        self._holds = holds
+        self._has_ledger = has_ledger
         self._waiters: dict[Call | Blob, list[Call]] = {}
         self._sizes: dict[Call, int] = {}
         """What each call has added to `bytes`. Its arguments are gone when it has ended."""
@@ -76,48 +70,90 @@ class Inputs:
     def is_used(self) -> bool:
         return bool(self.of or self._waiters)
 
+    @property
+    def is_due(self) -> bool:
+        return bool(self.due or self._blobs.settled)
+
+    def take_due(self, most: int) -> Iterator[Call]:
+        """Yield up to `most` calls for `check`. They may have left this part meanwhile."""
+        for _ in range(most):
+            self.wake(self._blobs.settled)
+            self._blobs.settled.clear()
+            if not self.due:
+                return
+            yield self.due.popleft()
+
     def take(self, call: Call) -> list[Call]:
         """Hold the inputs of an open call, and return those that are known."""
         if (inputs := self.of.get(call)) is None:
-            inputs = self.of[call] = [each for id in call.inputs if (each := self._find(id)) is not None]
+            known = self._table.calls
+            inputs = self.of[call] = [known[id] for id in call.inputs if id in known]
             for each in inputs:
-                each.holds += 1
+                each.add_holder(Holder.CALL)
         return inputs
 
     def check(self, call: Call, whole: Call, now: float) -> bool | InputError:
-        """Return whether a call has its inputs, or why it never will. If it has not, it is HELD.
+        """Return whether a call has its inputs, or why it never will. If it has not, it is held.
 
         `whole` is the call itself, or the DAG call of which it is a step.
         """
         self.forget(call)
-        inputs, missing, size = self.take(whole), list[Call](), 0
+        inputs = self.take(whole)
         if len(inputs) < len(whole.inputs):
             unknown = {*whole.inputs}.difference(each.id for each in inputs)
-            return _error(min(unknown), "?", failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST), UNKNOWN)
-        for each in inputs:
-            if each.state == FORGOTTEN:  # a job that was refused after all, or has failed and runs again
-                return _error(each.id, each.header.name, failure(each.detail[1]), each.detail[1])
-            if each.state != DONE:
-                missing += [each] * (not each.is_over)
-            elif each.detail[0] != pb.Outcome.DONE:
-                return _error(each.id, each.header.name, each.answer, each.detail[1])
-            elif not answer_forms.is_blob(answer := each.answer):
-                size += len(answer)
-            elif reason := self.why_gone(each):
-                value = failure(reason, cause=cb.RemoteError.RESULT_LOST)
-                return _error(each.id, each.header.name, value, reason)
-            elif (blob := self._blobs.of.get(each)) is None or blob.is_lost:
-                missing.append(each)
+            return _lost(min(unknown), "?", UNKNOWN)
+        if error := next(filter(None, map(self._error_of, inputs)), None):
+            return error
+        missing = [each for each in inputs if self._is_missing(each)]
         for each in missing if call is not whole else ():
             if _share_a_rule(each, whole):  # a running DAG keeps its limit and its lock
-                value = failure(BLOCKED, cause=cb.RemoteError.RESULT_LOST)
-                return _error(each.id, each.header.name, value, BLOCKED)
+                return _lost(each.id, each.header.name, BLOCKED)
+        call.input_bytes = sum(len(each.answer) for each in inputs if not answer_forms.is_blob(each.answer))
         for each in missing:
             self.make_again(each, now)
-        call.input_bytes = size
         if missing:
             self._wait(call, missing, now)
         return not missing
+
+    def _error_of(self, source: Call) -> InputError | None:
+        """Return why an input will never have a result."""
+        name, state = source.header.name, source.state
+        if isinstance(state, Forgotten):  # a job that was refused after all, or has failed and runs again
+            ends = (each.state.error for each in source.history() if isinstance(each.state, Ended))
+            reason = next(ends, UNKNOWN)
+            return _error(source.id, name, failure(reason), reason)
+        if isinstance(state, Ended) and not source.has_succeeded:
+            return _error(source.id, name, source.answer, state.error)
+        if answer_forms.is_blob(source.answer) and (reason := self.why_gone(source)):
+            return _lost(source.id, name, reason)
+        return None
+
+    def _is_missing(self, source: Call) -> bool:
+        """Return whether an input has no result yet, or has to make it again."""
+        if not answer_forms.is_blob(source.answer):
+            return not source.is_over
+        blob = self._blobs.of.get(source)
+        return blob is None or blob.is_lost
+
+    def locate(self, id: str, unreachable: str, now: float) -> bytes:
+        """Return the reply to a `Locate`. Raises NoResourcesError."""
+        call = self._table.calls.get(id)
+        if call is None:
+            return failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST)
+        if not answer_forms.is_blob(call.answer):
+            return call.answer
+        if reason := self.why_gone(call):
+            return failure(reason, cause=cb.RemoteError.RESULT_LOST)
+        if self._is_missing(call):
+            self.make_again(call, now)
+            return b""
+        blob = self._blobs.of[call]
+        if unreachable != (blob.key or blob.name):  # the client has not tried the last place
+            return self._blobs.answer(blob)
+        if blob.error and not self._blobs.is_keeping(blob):
+            raise NoResourcesError(f"{NOT_STORED}: {blob.take_error()}")
+        self._blobs.on_unreachable(blob, unreachable, now)
+        return b""
 
     def why_gone(self, call: Call) -> str:
         """For a call that has ended with a blob: "" if that exists, or can be made again."""
@@ -127,7 +163,7 @@ class Inputs:
         return f"{FREED if blob is None else LOST}; {reason}"
 
     def make_again(self, call: Call, now: float) -> None:
-        if call.state == DONE:
+        if call.has_ended:
             self._blobs.remove(call)
             self._table.transition([call], REMAKE, now, WAITS)
             self.take(call)
@@ -136,15 +172,13 @@ class Inputs:
     def on_missed(self, call: Call, id: str, answer: bytes, now: float) -> InputError | None:
         """An executor could not fetch an input from where `answer` says. Hold the call, or return why it
         fails."""
-        source = self._find(id)
+        source = self._table.calls.get(id)
         blob = None if source is None else self._blobs.of.get(source)
         if blob is not None:
             if blob.error and not blob.key:
                 self._missed[call] = self._missed.get(call, 0) + 1
             if self._missed.get(call, 0) > 1:
-                reason = f"{NOT_STORED}: {blob.error}"
-                value = failure(reason, cause=cb.RemoteError.RESULT_LOST)
-                return _error(id, blob.call.header.name, value, reason)
+                return _lost(id, blob.call.header.name, f"{NOT_STORED}: {blob.error}")
             key = answer_forms.blob_in(answer).key if answer_forms.is_blob(answer) else ""
             self._blobs.on_unreachable(blob, key, now)
         is_keeping = blob is not None and self._blobs.is_keeping(blob)
@@ -153,7 +187,7 @@ class Inputs:
         return None
 
     def _wait(self, call: Call, awaited: Sequence[Call | Blob], now: float) -> None:
-        if call.state != HELD or call.detail != WAITS:
+        if not isinstance(call.state, NeedsInputs):
             self._table.transition([call], HOLD, now, WAITS)
         self.waiting[call] = len(awaited)
         self._sizes[call] = size = len(call.arguments)
@@ -169,7 +203,7 @@ class Inputs:
     def wake(self, awaited: Iterable[Call | Blob]) -> None:
         """Calls have ended, or blobs have `settled`."""
         for each in awaited:
-            has_failed = isinstance(each, Call) and each.state == DONE and each.detail[0] != pb.Outcome.DONE
+            has_failed = isinstance(each, Call) and each.has_ended and not each.has_succeeded
             for call in self._waiters.pop(each, ()):
                 if self.waiting.get(call):
                     self.waiting[call] = 0 if has_failed else self.waiting[call] - 1
@@ -178,12 +212,13 @@ class Inputs:
     def on_over(self, calls: Sequence[Call], now: float) -> None:
         """Calls have ended, or have gone to original executors."""
         self.wake(calls)
-        self.on_ended(calls)
         for call in calls:
+            if self._has_ledger and Holder.CALL in call.holders:
+                self.ended.append(call)
             self.forget(call)
             self._missed.pop(call, None)
             if (inputs := self.of.pop(call, None)) is not None:
-                self._release(inputs, now)
+                self._holds.release(inputs, Holder.CALL, now)
 
     # --- for the dispatcher ---
 
@@ -207,17 +242,21 @@ class Inputs:
 
     def answer_of(self, source: Call) -> bytes:
         """Return a call's result as an input, or where it is."""
-        if source.state != DONE:
+        if not source.has_ended:
             return answer_forms.will_be_at(source.header.key_of(source.id)) if source.is_over else NOT_READY
         if (blob := self._blobs.of.get(source)) is not None:
             return self._blobs.answer(blob)
-        has_failed = source.detail[0] != pb.Outcome.DONE  # when it was made again
+        has_failed = not source.has_succeeded  # when it was made again
         return NOT_READY if has_failed or answer_forms.is_blob(source.answer) else source.answer
 
 
 def _share_a_rule(one: Call, other: Call) -> bool:
     a, b = one.header, other.header
     return bool((a.limit and a.limit == b.limit) or (a.lock and a.lock == b.lock))
+
+
+def _lost(id: str, name: str, reason: str) -> InputError:
+    return _error(id, name, failure(reason, cause=cb.RemoteError.RESULT_LOST), reason)
 
 
 def _error(id: str, name: str, answer: bytes, text: str) -> InputError:

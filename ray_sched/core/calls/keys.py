@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, Holder
+from ray_sched.core.calls.holds import Holds
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, QueueFullError
 
@@ -19,9 +20,10 @@ MAX_REMEMBERED: Final = 1_000_000
 
 
 class CallKeys:
-    """Each call in here has one hold for it."""
+    """Each call in here has the holder `KEY`."""
 
-    def __init__(self) -> None:
+    def __init__(self, holds: Holds) -> None:
+        self._holds = holds
         self._calls: dict[tuple[str, str], Call] = {}
         """By what the function does, and the key."""
         self.latest: dict[str, Call] = {}
@@ -43,13 +45,22 @@ class CallKeys:
             )
         return call
 
-    def add(self, call: Call) -> list[Call]:
-        """Give a call its key. Return the call that had it before, if there is one."""
-        before = self._calls.get(identity(call.header))
-        freed = [] if before is None else self.remove(before)
+    def add(self, call: Call, now: float) -> None:
+        """Give a call its key. Another call that has it loses it."""
+        if (before := self._calls.get(identity(call.header))) is not None:
+            self.remove(before, now)
+        self._add(call)
+
+    def restore(self, call: Call) -> None:
+        """As `add`, but the other call stays in the table: its other holders are not restored yet."""
+        if (before := self._calls.get(identity(call.header))) is not None:
+            self._remove(before)
+            before.remove_holder(Holder.KEY)
+        self._add(call)
+
+    def _add(self, call: Call) -> None:
         self._calls[identity(call.header)] = self.latest[call.header.key] = call
-        call.holds += 1
-        return freed
+        call.add_holder(Holder.KEY)
 
     def has(self, call: Call) -> bool:
         return self._calls.get(identity(call.header)) is call
@@ -59,24 +70,27 @@ class CallKeys:
 
     def on_ended(self, call: Call) -> None:
         if self.has(call):
-            self._ended[call] = call.events[1]
+            self._ended[call] = call.changed_at
 
-    def remove(self, call: Call) -> list[Call]:
-        """Free a call's key. Return the call if it had one."""
-        if not self.has(call):
-            return []
+    def remove(self, call: Call, now: float) -> None:
+        """Free a call's key, if it has one."""
+        if self.has(call):
+            self._remove(call)
+            self._holds.release([call], Holder.KEY, now)
+
+    def _remove(self, call: Call) -> None:
         del self._calls[identity(call.header)]
         self._ended.pop(call, None)
         if self.latest.get(call.header.key) is call:
             del self.latest[call.header.key]
-        return [call]
 
-    def expire(self, now: float) -> list[Call]:
-        """Free the keys whose time is over, in the order in which their calls ended, and return the calls."""
-        expired: list[Call] = []
-        while self._ended and (first := next(iter(self._ended.items())))[1] < now - REMEMBERED_S:
-            expired += self.remove(first[0])
-        return expired
+    def expire(self, now: float) -> None:
+        """Free the keys whose time is over, in the order in which their calls ended."""
+        while self._ended:
+            call, ended_at = next(iter(self._ended.items()))
+            if ended_at >= now - REMEMBERED_S:
+                break
+            self.remove(call, now)
 
 
 def identity(header: Header) -> tuple[str, str]:

@@ -283,7 +283,7 @@ class WaitingCalls:
     def remove(self, call: Call, *, for_good: bool = False) -> None:
         """Take a call out of its queue, if it is in one. It must not be added again, unless it was next, or
         is removed `for_good`."""
-        if (queue := call.queue) is not None:
+        if isinstance(queue := call.queue, CallQueue):
             if for_good:
                 queue.drop_entry(call)
             self._count(queue, queue.take(call, 1, False), -1)

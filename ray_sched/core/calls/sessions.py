@@ -16,14 +16,14 @@ without Python, is a sign of life, too: for `scheduler.silent_call_timeout_s` at
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.numbering import Incoming
-from ray_sched.core.calls.table import CANCEL
+from ray_sched.core.calls.states import CANCEL, Sent
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S
 from ray_sched.wire import calls_pb2 as pb
@@ -40,16 +40,13 @@ MAX_NUMBER: Final = 2**63
 ENDED: Final = "the executor ended while it ran this call"
 SILENT: Final = "the executor that had this call does not answer any more; the call may have run"
 
-Lost = tuple[Address, list[Call], str]
-"""An executor that is gone, its calls, and the reason."""
-
 
 class ExecutorSession:
     def __init__(self, address: Address, id: int, sent: int, now: float) -> None:
         self.address = address
         self.id = id
         self.calls: dict[int, Call] = {}
-        """Its SENT calls, by the numbers of their runs, in order."""
+        """Its calls, by the numbers of their runs, in order."""
         self.cancelled: dict[int, pb.Cancellation.Scope] = {}
         """The runs among them that have to stop."""
         self.sent = sent
@@ -70,17 +67,38 @@ class ExecutorSession:
         """Set while a successor is awaited."""
 
 
+class SessionNews(NamedTuple):
+    """What a status says about sessions."""
+
+    session: ExecutorSession
+    replaced: ExecutorSession | None
+    """An earlier one at the same address."""
+    ignored: list[Call]
+    """Calls that have left `session`, because its executor ignores their runs."""
+
+
 class Sessions:
     """`unix_offset_s` is the Unix time minus the monotonic time."""
 
     def __init__(self, config: Config, effects: Effects, unix_offset_s: float) -> None:
         self.by_address: dict[Address, ExecutorSession] = {}
-        self.on_ended: Callable[[ExecutorSession, float], None] = lambda session, now: None
         self._timeout_s = config.scheduler.executor_timeout_s
         self._silent_s = max(config.scheduler.silent_call_timeout_s, self._timeout_s)
         self._effects = effects
         self.unix_offset_s = unix_offset_s
         self._checked_at = math.inf
+
+    def of(self, call: Call) -> ExecutorSession | None:
+        """Return the session of the executor that has a call."""
+        return self.by_address.get(call.state.executor) if isinstance(call.state, Sent) else None
+
+    def sent_calls(self) -> Iterator[Call]:
+        return (call for session in self.by_address.values() for call in session.calls.values())
+
+    def take_back(self, call: Call) -> bool:
+        """Give up a call's run, so that its outcome is dropped. Returns False if it has none."""
+        session = self.of(call)
+        return session is not None and session.calls.pop(call.run, None) is not None
 
     def is_outdated(self, address: Address, status: internal.ThreadStatus) -> bool:
         """Return whether a status comes late from a process that has a successor. Its reports have lower
@@ -88,26 +106,31 @@ class Sessions:
         session = self.by_address.get(address)
         return session is not None and status.oldest_report < session.oldest_report
 
-    def on_status(
-        self, address: Address, status: internal.ThreadStatus, now: float
-    ) -> tuple[ExecutorSession, list[Call]]:
-        """Return the sender's session, and the calls of another one that it replaces."""
-        session, lost = self.by_address.get(address), []
+    def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> SessionNews:
+        session, replaced = self.by_address.get(address), None
         if session is None or session.id != status.session:
-            if session is not None:
-                lost = [*session.calls.values()]
-                self.on_ended(session, now)
-            session = self._begin(address, status.session, now)
-        if session.pid != (pid := status.pid):
-            session.pid = pid
-            if pid != session.dead_pid:
-                session.gone_at = math.inf
-            if session.sent < status.last_run < MAX_NUMBER:  # the clock was set back
-                session.sent = status.last_run + NUMBERS_PER_S
-            self.send_heartbeat(session)
+            session, replaced = self._begin(address, status.session, now), session
+        ignored = self._follow_numbers(session, status)
         session.received, session.oldest_report = status.last_run, status.oldest_report
         session.reported_at = session.alive_at = now
-        return session, lost
+        return SessionNews(session, replaced, ignored)
+
+    def _follow_numbers(self, session: ExecutorSession, status: internal.ThreadStatus) -> list[Call]:
+        """Take in a new process, and an executor whose numbers are ahead. Return the ignored calls."""
+        is_new_process = session.pid != status.pid
+        is_behind = session.sent < status.last_run < MAX_NUMBER  # the clock was set back
+        ignored = []
+        if is_behind:
+            session.sent = status.last_run + NUMBERS_PER_S
+        if is_new_process:
+            session.pid = status.pid
+            if status.pid != session.dead_pid:
+                session.gone_at = math.inf
+        elif is_behind:  # since a late message from before the step, the executor has ignored all runs
+            ignored, session.calls = [*session.calls.values()], {}
+        if is_new_process or is_behind:
+            self.send_heartbeat(session)
+        return ignored
 
     def on_alive(self, address: Address, now: float) -> None:
         if (session := self.by_address.get(address)) is not None:
@@ -123,8 +146,8 @@ class Sessions:
             session.gone_at = min(session.gone_at, now + SUCCESSOR_S)
         session.dead_pid = pid
 
-    def tick(self, now: float) -> Iterator[Lost]:
-        """Send what is due, and end the sessions of executors that are gone."""
+    def tick(self, now: float) -> Iterator[tuple[ExecutorSession, str]]:
+        """Send what is due. Yield the sessions of executors that are gone, each with the reason."""
         pause_s, self._checked_at = now - self._checked_at, now
         for session in [*self.by_address.values()]:
             if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
@@ -133,8 +156,7 @@ class Sessions:
             is_silent = now - session.alive_at > self._timeout_s or now - session.reported_at > self._silent_s
             if now >= session.gone_at or is_silent:
                 del self.by_address[session.address]
-                self.on_ended(session, now)
-                yield session.address, [*session.calls.values()], ENDED if now >= session.gone_at else SILENT
+                yield session, ENDED if now >= session.gone_at else SILENT
                 continue
             if (
                 session.calls
@@ -150,14 +172,14 @@ class Sessions:
 
     def restore(self, calls: Sequence[Call], now: float) -> None:
         """Go on with the calls that an earlier process has sent."""
-        for call in sorted(calls, key=lambda call: call.value):
-            (address,), id, _ = call.detail
-            session = self.by_address.get(address) or self._begin(address, id, now)
-            session.calls[call.value] = call
-            session.sent = max(session.sent, call.value)
+        for call in sorted(calls, key=lambda call: call.run):
+            assert isinstance(call.state, Sent)
+            session = self.of(call) or self._begin(call.state.executor, call.state.session, now)
+            session.calls[call.run] = call
+            session.sent = max(session.sent, call.run)
             if CANCEL in call.marks:
-                scopes = (scope for _, event, scope in call.history() if event == CANCEL)
-                session.cancelled[call.value] = next(scopes, pb.Cancellation.RUNNING)
+                scopes = (each.scope for each in call.history() if each.scope is not None)
+                session.cancelled[call.run] = next(scopes, pb.Cancellation.RUNNING)
 
     # --- messages ---
 

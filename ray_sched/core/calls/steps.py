@@ -1,6 +1,6 @@
 """Runs a DAG with branches: each function is a call of its own, a *step*, made when its inputs are there.
 
-The DAG's call is HELD meanwhile, and ends when all sinks have their results, or with the first error. Its
+The DAG's call is held meanwhile, and ends when all sinks have their results, or with the first error. Its
 caller gets the result of the first sink without waiting for the others. The key of its result gets each one,
 so the last one stays.
 
@@ -13,9 +13,9 @@ of its own there: it gets those of its function and the results of the steps bef
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import DONE, Call, Header
+from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.wire import calls_pb2 as pb
@@ -26,11 +26,19 @@ ALL_INPUTS: Final = -1
 MAX_HEADERS: Final = 10_000
 
 
-def position_of(step: Call) -> tuple[str, int, int]:
-    """Return the name of a step's run, the position of its function, and that of its input or
-    `ALL_INPUTS`."""
+class StepPosition(NamedTuple):
+    """The parts of a step's id."""
+
+    run: str
+    """`DagRun.name`"""
+    function: int
+    source: int
+    """The function whose result it gets, or `ALL_INPUTS`."""
+
+
+def position_of(step: Call) -> StepPosition:
     run, function, source = step.id.rsplit("/", 2)
-    return run, int(function), int(source)
+    return StepPosition(run, int(function), int(source))
 
 
 class DagRun:
@@ -62,8 +70,8 @@ class DagRun:
 
     def on_ended(self, step: Call) -> None:
         self.open -= 1
-        if step.detail[0] == pb.Outcome.DONE:
-            self._results[position_of(step)[1]] = step
+        if step.has_succeeded:
+            self._results[position_of(step).function] = step
 
     @property
     def is_complete(self) -> bool:
@@ -91,7 +99,7 @@ class DagRun:
         if after is None:
             candidates = [position for position, _ in plan.sources]
         else:
-            position = position_of(after)[1]
+            position = position_of(after).function
             candidates = [*plan.following[position]] if position in self._results else [position]
         for position in candidates:
             inputs, prefix = plan.preceding[position], f"{self.name}/{position}/"
@@ -100,9 +108,7 @@ class DagRun:
                 sources = [ALL_INPUTS] if is_ready else []
             else:
                 tried = [self.steps.get(f"{prefix}{each}") for each in inputs]
-                is_due = position not in self._results and all(
-                    [not step or step.state == DONE for step in tried]
-                )
+                is_due = position not in self._results and all([not step or step.has_ended for step in tried])
                 sources = [each for each in self._results if each in inputs] if is_due else []
             if id := next(
                 (prefix + str(each) for each in sources if prefix + str(each) not in self.steps), ""
@@ -111,7 +117,7 @@ class DagRun:
 
     def without_result(self) -> str:
         """Return the first function that has run and has no valid result."""
-        positions = (position_of(step)[1] for step in self.steps.values())
+        positions = (position_of(step).function for step in self.steps.values())
         return next(self.plan.names[position] for position in positions if position not in self._results)
 
     def header_of(self, position: int, now: float) -> Header:

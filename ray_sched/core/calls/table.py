@@ -10,90 +10,62 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice, repeat
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
-from ray_sched.core.calls.call import (
-    DONE,
-    HELD,
-    PAUSE,
-    QUEUED,
-    SENT,
-    STEPS,
-    Call,
-    CallerId,
-    Header,
-    header_of,
-)
+from ray_sched.core.calls import records
+from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, header_of
 from ray_sched.core.calls.programs import CountsByProgram
+from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, REWRITE, Record
+from ray_sched.core.calls.states import (
+    END,
+    FORGET,
+    HAND_OVER,
+    HOLD,
+    MARKS,
+    REMAKE,
+    RETRY,
+    SEND,
+    SHELVE,
+    STORE,
+    TRANSITIONS,
+    Ended,
+    Held,
+    Paused,
+    RunsSteps,
+    State,
+    Transition,
+)
 from ray_sched.wire.answer_forms import is_blob
-from ray_sched.wire.calls_pb2 import Outcome
+from ray_sched.wire.calls_pb2 import Cancellation
 
-SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
-HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
-GIVE_UP: Final = "give up"
-REMAKE: Final = "remake"
-FORGET: Final = "forget"
-SHELVE: Final = "shelve"
-FORGOTTEN: Final = "forgotten"
-
-TRANSITIONS: Final[dict[str, dict[str, str]]] = {
-    SEND: {QUEUED: SENT},
-    HAND_OVER: {QUEUED: SENT},  # to original executors
-    RETURN: {SENT: QUEUED},  # it has not started
-    EXPAND: {QUEUED: HELD},  # a DAG with branches
-    RETRY: {SENT: HELD, HELD: HELD},  # an attempt has failed
-    HOLD: {QUEUED: HELD, SENT: HELD, HELD: HELD},
-    RELEASE: {HELD: QUEUED},
-    CANCEL: {SENT: SENT},  # it stays there until its executor has stopped it
-    STREAM: {SENT: SENT},  # its caller has got an item
-    GIVE_UP: {SENT: SENT},  # on original executors: an error is stored, unless there is a result
-    END: {QUEUED: DONE, HELD: DONE, SENT: DONE},
-    STORE: {DONE: DONE},  # the store has the result; with a key, or of a job, only the store
-    REMAKE: {DONE: HELD},  # its large result is lost; this counts as a failed attempt
-    FORGET: {DONE: FORGOTTEN, SENT: FORGOTTEN},  # SENT only to original executors
-    SHELVE: {HELD: FORGOTTEN},  # a job that is not nearly due: its row is enough
-}
-"""By event: the states in which it may happen, and the state that follows."""
-_HOLDING: Final = frozenset(event for event, states in TRANSITIONS.items() if HELD in states.values())
-MARKS: Final = (CANCEL, STREAM, GIVE_UP)
-"""Events that change nothing but `Call.marks`. A call with a mark is not repeated."""
-WITHOUT_ARGUMENTS: Final = (HAND_OVER, END)
-"""Except for a call that may have to make its large result again, and for a job until its result is
-stored."""
-
-ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
-ITEM, READ = "item", "read"
-DROP: Final = "drop"
-"""The other kinds of records."""
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
-Record = tuple[Any, ...]
 
 
-def is_retrying(detail: Any) -> bool:
-    """Return whether a call's `detail` is that of a pause after a failed attempt."""
-    return type(detail) is tuple and detail[0] == PAUSE and len(detail) > 2
+class IllegalTransitionError(Exception):
+    """A bug, or a damaged journal."""
 
 
 class HeldCalls:
-    """An index of the HELD calls, without the DAGs whose steps run. The earliest comes first."""
+    """An index of the held calls, without the DAGs whose steps run. The earliest comes first."""
 
     def __init__(self) -> None:
         self.calls: dict[Call, None] = {}
-        self.retrying: dict[Call, None] = {}
+        self.retrying: dict[Call, Paused] = {}
         """Those that wait for their next attempt."""
         self.by_program = CountsByProgram()
 
     def update(self, call: Call) -> None:
         """Follow a call to its present state."""
-        if call.state != HELD or call.detail[0] == STEPS:
+        state = call.state
+        if not isinstance(state, Held) or isinstance(state, RunsSteps):
             self.discard(call)
             return
         if call not in self.calls:
             self.calls[call] = None
             self.by_program.add([call], 1)
-        if is_retrying(call.detail):
-            self.retrying[call] = None
+        if isinstance(state, Paused) and state.error is not None:
+            self.retrying[call] = state
         else:
             self.retrying.pop(call, None)
 
@@ -105,7 +77,15 @@ class HeldCalls:
 
 
 class CallTable:
-    def __init__(self, remembered: int) -> None:
+    """`on_ruled` gets each call with a lock or a limit after its transitions, and must make none itself."""
+
+    def __init__(
+        self,
+        remembered: int,
+        on_ruled: Callable[[Call, float], None] = lambda call, now: None,
+        *,
+        has_ledger: bool = False,
+    ) -> None:
         self.calls: dict[str, Call] = {}
         """By id, the oldest first."""
         self.held = HeldCalls()
@@ -116,30 +96,42 @@ class CallTable:
         self.unread: dict[Call, dict[int, bytes]] = {}
         """The items of each stream that its caller may lack: serialized `Progress` messages, by number. Their
         executor does not keep them."""
-        self.changed: dict[Call, None] | None = None
-        """The calls with `is_kept` that were added or have changed. Whoever sets this empties it."""
-        self.on_ruled: Callable[[Sequence[Call], float], None] = lambda calls, now: None
-        """Gets calls with a lock or a limit after their transitions."""
+        self.changed: dict[Call, None] = {}
+        """For the ledger, which empties it: the calls with `is_kept` that were added or have changed."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
+        self._on_ruled = on_ruled
+        self._has_ledger = has_ledger
 
     def add(
         self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b""
     ) -> list[Call]:
-        """Add new calls, which are QUEUED. Their ids must not be in the table."""
+        """Add new calls, which are `Queued`. Their ids must not be in the table."""
         calls = [*map(Call, ids, repeat(header), arguments, repeat(now), repeat(turn))]
         self.calls.update(zip(ids, calls, strict=True))
         self.records.append((ADD, ids, now, header.raw, arguments))
-        if header.is_kept and self.changed is not None:
+        if header.is_kept and self._has_ledger:
             self.changed.update(dict.fromkeys(calls))
         return calls
 
-    def insert(self, call: Call) -> None:
-        """Add a call in any state. Its id must not be in the table."""
+    def load_paused(self, call: Call, failures: int, state: Paused, now: float) -> None:
+        """Add a job that has only been a row so far. Its id must not be in the table."""
+        call.failures, call.state, call.latest = failures, state, Transition(HOLD, now, state, None)
+        self._load(call)
+
+    def load_ended(
+        self, call: Call, failures: int, state: Ended, result: Result, ended_at: float, now: float
+    ) -> None:
+        """As `load_paused`, for a call that has ended, and whose result needs no further write."""
+        call.failures, call.state, call.result = failures, state, result
+        call.latest = Transition(STORE, now, state, Transition(END, ended_at, state, None))
+        self._load(call)
+
+    def _load(self, call: Call) -> None:
         self.calls[call.id] = call
         self.held.update(call)
-        self.records.append((RESTORE, [call.id], 0.0, call.header.raw, [_fields_of(call)]))
+        self.records.append((RESTORE, [call.id], 0.0, call.header.raw, [records.fields_of(call)]))
 
     def drop(self, id: str) -> None:
         """Remove a call in any state, if it is there, while the table is restored. This makes no record."""
@@ -164,59 +156,84 @@ class CallTable:
             self.records.append((READ, [call.id], now, read, None))
 
     def transition(
-        self, calls: Sequence[Call], event: str, now: float, detail: Any = None, values: Any = None
+        self,
+        calls: Sequence[Call],
+        event: str,
+        now: float,
+        state: State,
+        *,
+        runs: list[int] | None = None,
+        results: Sequence[Result] | None = None,
     ) -> None:
-        """Move calls to their next state, with one `detail` for all and a list of `values`, one for each.
+        """Move calls to one `state`.
 
-        Raises KeyError if the event is not legal for a call.
+        SEND has one of the `runs` for each call, END and STORE one of the `results`.
+        Raises IllegalTransitionError, and has then changed nothing.
         """
-        following, ids, followed = TRANSITIONS[event], [], []
-        for call in calls:
-            call.state = following[call.state]
-            ids.append(call.id)
-            if call.header.is_followed:
-                followed.append(call)
-        self.records.append((event, ids, now, detail, values))
-        if event == FORGET:
-            for call in calls:
-                del self.calls[call.id]
-                call.value, call.arguments = None, b""
-                if call.marks:
-                    self.unread.pop(call, None)
-            self.forgotten.extend(calls)
-        elif event == SHELVE:
-            for id in ids:
-                del self.calls[id]
-        elif event in MARKS:
-            for call in calls:
-                call.marks += (event,)
-                call.events = call.events, now, event, detail
+        _check(calls, event, state)
+        values = runs if results is None else records.values_of(results)
+        self.records.append((event, [call.id for call in calls], now, records.detail_of(state), values))
+        if event in (FORGET, SHELVE):
+            self._remove(calls, event, state)
         else:
-            is_retry, needs_arguments = event in (RETRY, REMAKE), event not in WITHOUT_ARGUMENTS
-            if followed and event in (END, STORE) and calls[0].header.is_job:  # a failed one can be run again
-                needs_arguments = event == END or detail[0] != Outcome.DONE
-            if followed and self.changed is not None:
-                self.changed.update({call: None for call in followed if call.header.is_kept})
-            for call, value in zip(calls, values or repeat(None), strict=False):
-                call.detail, call.value, call.events = detail, value, (call.events, now, event, detail)
-                call.failures += is_retry
-                if not needs_arguments and not (call.header.retries and _has_blob(call)):
-                    call.arguments = b""
-            if event == END and calls and not calls[0].header.is_step:
-                self.ended += len(calls)
-                self.latest_ended.extend(calls)
-        if event in _HOLDING or (self.held.calls and HELD in following):
+            _enter(calls, event, now, state)
+            self._set_fields(calls, event, runs, results)
+        if self.held.calls or isinstance(state, Held):
             for call in calls:
                 self.held.update(call)
-        if followed and (ruled := [call for call in followed if call.header.is_ruled]):
-            self.on_ruled(ruled, now)
+        for call in calls:
+            if call.header.is_followed:
+                self._tell_others(call, event, now)
+
+    def mark(self, call: Call, event: str, now: float, scope: Cancellation.Scope | None = None) -> None:
+        """Note one of the `MARKS`, which keep the state. Raises IllegalTransitionError."""
+        _check([call], event, call.state)
+        self.records.append((event, [call.id], now, scope, None))
+        call.marks += (event,)
+        call.latest = Transition(event, now, call.state, call.latest, scope)
+
+    def _set_fields(
+        self, calls: Sequence[Call], event: str, runs: list[int] | None, results: Sequence[Result] | None
+    ) -> None:
+        if event == SEND:
+            for call, run in zip(calls, runs or (), strict=True):
+                call.run = run
+        elif event in (RETRY, REMAKE):
+            for call in calls:
+                call.failures, call.result = call.failures + 1, NO_RESULT
+        elif event in (END, STORE, HAND_OVER):
+            for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
+                call.result = result
+                if not _needs_arguments(call, event):
+                    call.arguments = b""
+        if event == END and calls and not calls[0].header.is_step:
+            self.ended += len(calls)
+            self.latest_ended.extend(calls)
+
+    def _remove(self, calls: Sequence[Call], event: str, state: State) -> None:
+        for call in calls:
+            del self.calls[call.id]
+            call.state, call.result, call.arguments = state, NO_RESULT, b""
+            if call.marks:
+                self.unread.pop(call, None)
+        if event == FORGET:
+            self.forgotten.extend(calls)
+
+    def _tell_others(self, call: Call, event: str, now: float) -> None:
+        if event not in (FORGET, SHELVE):
+            self._note_change(call)
+        if call.header.is_ruled:
+            self._on_ruled(call, now)
+
+    def _note_change(self, call: Call) -> None:
+        if self._has_ledger and call.header.is_kept:
+            self.changed[call] = None
 
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
         """Give a call another header and other arguments."""
         call.header, call.arguments = header, arguments
         self.records.append((REWRITE, [call.id], now, header.raw, arguments))
-        if header.is_kept and self.changed is not None:
-            self.changed[call] = None
+        self._note_change(call)
 
     # --- the journal ---
 
@@ -233,48 +250,83 @@ class CallTable:
     def _states_of(self, calls: list[Call]) -> Iterator[Record]:
         for header, group in groupby(calls, attrgetter("header")):
             while some := [*islice(group, SNAPSHOT_CALLS)]:
-                yield RESTORE, [call.id for call in some], 0.0, header.raw, [*map(_fields_of, some)]
+                yield RESTORE, [call.id for call in some], 0.0, header.raw, [*map(records.fields_of, some)]
         if some := [call for call in calls if call.inputs]:
             yield NEEDS, [call.id for call in some], 0.0, None, [call.inputs for call in some]
         for call in filter(self.unread.__contains__, calls):
             yield from ((ITEM, [call.id], 0.0, *item) for item in self.unread[call].items())
 
-    def restore(self, records: Iterable[Record]) -> None:
+    def restore(self, earlier: Iterable[Record]) -> None:
         """Repeat the records of an earlier process."""
-        for event, ids, at, detail, values in records:
-            if event == ADD:
-                self.add(header_of(detail), ids, values, at)
-            elif event == NEEDS:
-                self.set_inputs([self.calls[id] for id in ids], values, at)
-            elif event == REWRITE:
-                self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
-            elif event == ITEM:
-                self.add_item(self.calls[ids[0]], detail, values, at)
-            elif event == READ:
-                self.drop_items(self.calls[ids[0]], detail, at)
-            elif event == RESTORE:
-                self._restore_calls(header_of(detail), ids, values)
-            elif event == DROP:
-                for id in ids:
-                    self.drop(id)
+        for record in earlier:
+            if record[0] in TRANSITIONS:
+                self._repeat_transition(record)
             else:
-                self.transition([self.calls[id] for id in ids], event, at, detail, values)
+                self._repeat_other(record)
             self.records.clear()
 
-    def _restore_calls(self, header: Header, ids: list[str], states: list[Record]) -> None:
-        for id, (arguments, came_at, *fields, latest) in zip(ids, states, strict=True):
-            if (earlier := self.calls.get(id)) is not None:  # the call keeps its position
-                self.held.discard(earlier)
-                self.unread.pop(earlier, None)
-            call = self.calls[id] = Call(id, header, arguments, came_at)
-            call.state, call.detail, call.value, call.failures, call.marks = fields
-            call.events = latest and (None, *latest)
-            self.held.update(call)
+    def _repeat_transition(self, record: Record) -> None:
+        event, ids, at, detail, values = record
+        calls = [self.calls[id] for id in ids]
+        if event in MARKS:
+            for call in calls:
+                self.mark(call, event, at, detail)
+        elif event == SEND:
+            self.transition(calls, event, at, records.state_after(event, detail), runs=values)
+        else:
+            results = None if values is None else [*map(records.result_in, values)]
+            self.transition(calls, event, at, records.state_after(event, detail), results=results)
+
+    def _repeat_other(self, record: Record) -> None:
+        event, ids, at, detail, values = record
+        if event == ADD:
+            self.add(header_of(detail), ids, values, at)
+        elif event == NEEDS:
+            self.set_inputs([self.calls[id] for id in ids], values, at)
+        elif event == REWRITE:
+            self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
+        elif event == ITEM:
+            self.add_item(self.calls[ids[0]], detail, values, at)
+        elif event == READ:
+            self.drop_items(self.calls[ids[0]], detail, at)
+        elif event == RESTORE:
+            header = header_of(detail)
+            for id, fields in zip(ids, values, strict=True):
+                self._restore_call(Call(id, header, b"", 0.0), fields)
+        elif event == DROP:
+            for id in ids:
+                self.drop(id)
+        else:
+            raise IllegalTransitionError(f"no record has the event {event!r}")
+
+    def _restore_call(self, call: Call, fields: object) -> None:
+        if (earlier := self.calls.get(call.id)) is not None:  # the call keeps its position
+            self.held.discard(earlier)
+            self.unread.pop(earlier, None)
+        records.set_fields(call, fields)
+        self.calls[call.id] = call
+        self.held.update(call)
 
 
-def _fields_of(c: Call) -> Record:
-    return c.arguments, c.came_at, c.state, c.detail, c.value, c.failures, c.marks, c.events and c.events[1:]
+def _check(calls: Sequence[Call], event: str, state: State) -> None:
+    before, after = TRANSITIONS[event]
+    if not isinstance(state, after):
+        raise IllegalTransitionError(f"{event!r} does not lead to {state}")
+    for call in calls:
+        if not isinstance(call.state, before):
+            raise IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
 
 
-def _has_blob(call: Call) -> bool:
-    return call.state == DONE and call.value is not None and is_blob(call.answer)
+def _enter(calls: Sequence[Call], event: str, now: float, state: State) -> None:
+    entry = None
+    for call in calls:
+        if entry is None or entry.before is not call.latest:
+            entry = Transition(event, now, state, call.latest)
+        call.state, call.latest = state, entry
+
+
+def _needs_arguments(call: Call, event: str) -> bool:
+    """Return whether a call that is over may run again."""
+    if call.header.is_job and event != HAND_OVER and (event == END or not call.has_succeeded):
+        return True  # `retry` runs a failed job again, and a job fails if its result cannot be stored
+    return bool(call.header.retries) and is_blob(call.answer)  # a lost result is made again

@@ -13,8 +13,9 @@ import heapq
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ray_sched.core.calls.call import HELD, PAUSE, header_of
+from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.keys import REMEMBERED_S
+from ray_sched.core.calls.states import Paused
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs.ledger import LOADED_AT_ONCE, RECALLED_S, Ledger, longest_pause_s
 from ray_sched.core.jobs.rows import Row
@@ -57,10 +58,10 @@ class ClockSteps:
         ledger.stepped_at = now
         for call in [each for each in self._owner.table.calls.values() if each.header.is_delayed]:
             options = call.header.options
-            if options.at_unix_s and call.state == HELD and call.detail[0] == PAUSE and not call.failures:
+            if options.at_unix_s and isinstance(call.state, Paused) and not call.failures:
                 due = max(call.came_at + options.delay_s, options.at_unix_s - ledger.unix_s(0.0))
-                if abs(due - call.detail[1]) > STEP_S:
-                    self._owner.pause(call, due, now)
+                if abs(due - call.state.until) > STEP_S:
+                    self._owner.pauses.pause(call, due, now)
 
     def tick(self, now: float) -> None:
         """Let the jobs go on whose deadlines have come, and remove the rows of those that have ended."""
@@ -81,5 +82,5 @@ class ClockSteps:
 
     def _resume(self, id: str, now: float) -> None:
         call = self._ledger.recall_id(id, now)
-        if call is not None and self._owner.is_far(call):
-            self._owner.pause(call, now, now)
+        if call is not None and self._owner.pauses.is_far(call):
+            self._owner.pauses.pause(call, now, now)

@@ -9,14 +9,14 @@ on waiting for other jobs, and fails if it has waited for a plain call, because 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from ray_sched.core.calls.call import DONE, Call, header_of
-from ray_sched.core.calls.owner import SUCCEEDED, CallOwner
+from ray_sched.core.calls.call import Call, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.table import END
+from ray_sched.core.calls.states import SUCCEEDED
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -25,9 +25,18 @@ _STAND_IN: Final = pb.CallHeader(name="input").SerializeToString()
 
 
 class KeptInputs:
-    """`use` gets a program, a key of the store that it needs, and the time."""
+    """`use` gets a program, a key of the store that it needs, and the time.
 
-    def __init__(self, owner: CallOwner, use: Callable[[str, str, float], None]) -> None:
+    `recall` is `Ledger.recall_id`.
+    """
+
+    def __init__(
+        self,
+        owner: CallOwner,
+        use: Callable[[str, str, float], None],
+        recall: Callable[[str, float], Call | None],
+    ) -> None:
+        self._recall = recall
         self._owner = owner
         self._use = use
         self._answers: dict[Call, dict[str, bytes]] = {}
@@ -42,11 +51,13 @@ class KeptInputs:
         """The inputs that each job holds here."""
         self.copying: set[Call] = set()
         """The jobs of which a large input may still get to the store."""
-        owner.inputs.on_ended = self._on_ended
 
-    def _on_ended(self, calls: Sequence[Call]) -> None:
-        for call in calls if self._awaiting else ():
+    def note_ends(self) -> None:
+        """Let `grown` look at the jobs whose inputs have ended."""
+        ended = self._owner.inputs.ended
+        for call in ended:
             self.due.update(self._awaiting.pop(call.id, {}))
+        ended.clear()
 
     def update(self, job: Call, now: float) -> bool:
         """Note the results that have come. Return whether there are any, or the copying has ended."""
@@ -57,12 +68,12 @@ class KeptInputs:
         is_polled = False
         for id in missing:
             source = self._owner.table.calls.get(id)
-            if source is not None and source.state == DONE and source.detail[0] == pb.Outcome.DONE:
+            if source is not None and source.has_succeeded:
                 answers[id] = self._lasting(source, program_of(job.id), now)
                 has_grown |= bool(answers[id])
                 self._copy(job, source, now)
-                is_polled |= self._owner.is_durable and not answers[id] and job.state != DONE
-            if not answers[id] and job.state != DONE:
+                is_polled |= self._owner.mode.is_durable and not answers[id] and not job.has_ended
+            if not answers[id] and not job.has_ended:
                 self._awaiting.setdefault(id, {})[job] = None
         if is_polled or job in self.copying:
             self._polled[job] = None
@@ -84,9 +95,9 @@ class KeptInputs:
             return
         if source not in self._large.setdefault(job, {}):
             self._large[job][source] = None
-            source.holds += 1
-        has_failed = job.state == DONE and job.detail[0] not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
-        is_due = has_failed or (job.state != DONE and self._owner.is_durable)
+            source.add_holder(Holder.JOB)
+        has_failed = job.has_ended and job.outcome not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
+        is_due = has_failed or (not job.has_ended and self._owner.mode.is_durable)
         if is_due and blob.machines and not (blob.key or blob.error):
             self._owner.blobs.keep(blob, now)
             self.copying.add(job)
@@ -115,7 +126,7 @@ class KeptInputs:
         return cb.Arguments(inputs=self._answers[job]).SerializeToString() if job in self._answers else b""
 
     def forget(self, job: Call, now: float) -> None:
-        self._owner.results.release([*self._large.pop(job, ())], now)
+        self._owner.holds.release(self._large.pop(job, ()), Holder.JOB, now)
         self._stop_waiting(job)
         self._answers.pop(job, None)
 
@@ -125,11 +136,10 @@ class KeptInputs:
             return
         owner, answers = self._owner, {**cb.Arguments.FromString(serialized).inputs}
         for id, answer in answers.items():
-            if answer and owner.find(id) is None:
+            is_known = self._recall(id, now) is not None
+            if answer and not is_known:
                 source = Call(id, header_of(_STAND_IN), b"", now)
-                source.state, source.detail, source.value = DONE, SUCCEEDED, answer
-                source.events = None, now, END, SUCCEEDED
-                owner.table.insert(source)
+                owner.table.load_ended(source, 0, SUCCEEDED, Result(answer), now, now)
                 if answer_forms.is_blob(answer):
                     owner.blobs.add(source, (), now)
         self._answers[job] = answers

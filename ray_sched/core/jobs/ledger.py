@@ -8,8 +8,8 @@ One commit is under way at a time, and has all that has changed since the one be
 - If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
 - A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
   moment when somebody asks for its id or key. So do calls that have ended.
-- After a restart the journal is the finer truth. Open rows that it lacks are loaded, and one that was running
-  has lost an attempt.
+- After a restart, the journal is newer than the rows. Open rows that it lacks are loaded, and one that was
+  running has lost an attempt.
 """
 
 from __future__ import annotations
@@ -18,19 +18,33 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.calls import keys
-from ray_sched.core.calls.attempts import NO_EXECUTOR_PAUSE_S, longest_job_pause_s
-from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, SENT, Call, Header, header_of
-from ray_sched.core.calls.owner import CallOwner
+from ray_sched.core.calls.call import Call, Header, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.table import END, FORGET, FORGOTTEN, HOLD, MARKS, SEND, SHELVE, STORE
+from ray_sched.core.calls.states import (
+    FORGET,
+    GONE,
+    MARKS,
+    SEND,
+    SENT,
+    SHELVE,
+    STORE,
+    Ended,
+    Forgotten,
+    HandedOver,
+    Paused,
+    Queued,
+    Sent,
+)
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Commit, Row, Rows
+from ray_sched.core.owner.attempts import NO_EXECUTOR_PAUSE_S, longest_job_pause_s
+from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
@@ -58,7 +72,20 @@ INTERRUPTED: Final = "the group ended while this call ran"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
 
+class _Progress(NamedTuple):
+    """The fields of a row that depend on its call's state. Times are monotonic."""
+
+    state: str
+    attempts: int
+    error: str
+    answer: bytes = b""
+    ended_at: float = 0.0
+    due_at: float | None = None
+
+
 class Ledger:
+    """The `owner` must have been made with `SHELVED_S`."""
+
     def __init__(self, config: Config, owner: CallOwner, rows: Rows) -> None:
         self.owner = owner
         self.rows = rows
@@ -78,12 +105,12 @@ class Ledger:
         self._table = owner.table
         self._keys = owner.results.keys
         self._held: set[Call] = set()
-        """The calls whose rows are open. Each has a hold for that."""
+        """The calls whose rows are open. Each has the holder `ROW`."""
         self._new: set[Call] = set()
         """Those among them whose rows do not wait for the store: new ones, and see `write_cancels`."""
         self._only_keys: set[Call] = set()
         """Those among them that are no jobs."""
-        self._inputs = KeptInputs(owner, self.use)
+        self._inputs = KeptInputs(owner, self.use, self.recall_id)
         self._dirty: dict[Call, None] = {}
         self._writing: dict[Call, Row] = {}
         self._written = Commit()
@@ -93,9 +120,6 @@ class Ledger:
         self._loaded: set[Call] = set()
         self._has_more = False
         self._recalled: deque[tuple[float, Call]] = deque()
-        self._now = 0.0
-        owner.recall, owner.longest_timer_s = self._recall_name, SHELVED_S
-        owner.table.changed = {}
 
     def unix_s(self, now: float) -> float:
         return now + self.owner.sessions.unix_offset_s
@@ -113,16 +137,16 @@ class Ledger:
     def note_changes(self, now: float) -> None:
         """Take in the table's transitions. Call this before their effects are carried out."""
         changed, owner = self._table.changed, self.owner
-        assert changed is not None
-        self._now = now
         for call in changed:
-            if call.state == SENT and call.detail[1] and call.events[2] == SEND and owner.is_durable:
-                self._gated[call] = self.gates[call.detail[0][0]] = self.number
+            state = call.state
+            if isinstance(state, Sent) and call.latest_event == SEND and owner.mode.is_durable:
+                self._gated[call] = self.gates[state.executor] = self.number
             if not call.header.is_step:
                 self._note(call, now)
-            elif call.state == SENT and (whole := owner.dag_run_of(call).call).state != DONE:
+            elif isinstance(state, Sent) and not (whole := owner.dag_runs.whole(call)).has_ended:
                 self._note(whole, now)
         changed.clear()
+        self._inputs.note_ends()
         if starts := owner.rules.new_starts:
             self.changes.starts += [start._replace(at=self.unix_s(start.at)) for start in starts]
             starts.clear()
@@ -135,9 +159,9 @@ class Ledger:
 
     def _note(self, call: Call, now: float) -> None:
         self._far.pop(call, None)
-        if call.state == FORGOTTEN:  # it was refused
+        if isinstance(call.state, Forgotten):  # it was refused
             return
-        if call.state == SENT and not call.detail[1]:  # original executors do not report its end
+        if isinstance(call.state, HandedOver):  # original executors do not report its end
             self.changes.removed.add(call.id)
             self._drop(call, now)
             return
@@ -150,8 +174,8 @@ class Ledger:
             self._new.add(call)
         if call.inputs:
             self._inputs.update(call, now)
-        if call.state == DONE and (call.events[2] != STORE or call in self._inputs.copying):
-            self.unstored.setdefault(call, call.events[1])
+        if call.has_ended and (call.latest_event != STORE or call in self._inputs.copying):
+            self.unstored.setdefault(call, call.changed_at)
             if call in self._new:
                 self._dirty[call] = None
         else:
@@ -161,7 +185,7 @@ class Ledger:
     def write_cancels(self) -> None:
         """Let the next commit have the cancelled calls, although the store does not have their errors yet."""
         for call in self.unstored:
-            if call.detail[0] == pb.Outcome.CANCELLED:
+            if call.outcome == pb.Outcome.CANCELLED:
                 self._new.add(call)
                 self._dirty[call] = None
 
@@ -217,7 +241,7 @@ class Ledger:
         self.take_back(now)
         refused, self.unconfirmed = self.unconfirmed, set()
         for call in sorted(refused, key=lambda call: call.id):
-            if call.state not in (DONE, FORGOTTEN):
+            if not isinstance(call.state, (Ended, Forgotten)):
                 owner.interrupt(
                     call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
                 )
@@ -235,36 +259,42 @@ class Ledger:
         self.gates, self._gated = {}, {}
 
     def _row_of(self, call: Call) -> Row:
-        header, offset, attempts = call.header, self.owner.sessions.unix_offset_s, call.failures
-        due_at = ended_at = expires_at = 0.0
-        error, answer = "", b""
-        if call.state == DONE:
-            kind, error = call.detail
-            state = states.STATE_AFTER.get(kind, states.FAILED)
-            history = [each for each in call.history() if each[1] not in (STORE, *MARKS)]
-            ended_at = offset + (history[0][0] if history else call.events[1])
-            was_sent = len(history) > 1 and history[1][1] == SEND
-            attempts += was_sent or kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
-            expires_at = ended_at + self._kept_s(header, state)
-            answer = call.answer if answer_forms.is_result(call.answer) else b""
-            if len(answer) > MAX_ANSWER_BYTES:
-                answer = failure(error or "its result is not in the store, which was full or did not answer")
-        elif self.owner.state_of(call) == SENT:
-            state, attempts = states.RUNNING, attempts + 1
-        else:
-            state = states.WAITING
-            if call.state == HELD and call.detail[0] == PAUSE and call.detail[1] > call.events[1]:
-                due_at = offset + call.detail[1]
-        if attempts and not ended_at:
-            error = _last_error(call)
-        sent_at, may_run = call.sent_at() if attempts else None, state == states.FAILED or not ended_at
+        header, offset = call.header, self.owner.sessions.unix_offset_s
+        state = call.state
+        progress = _end_of(call, state) if isinstance(state, Ended) else self._progress_of(call)
+        ended_at = offset + progress.ended_at if call.has_ended else 0.0
+        sent_at = call.sent_at() if progress.attempts else None
+        may_run = progress.state == states.FAILED or not call.has_ended
         return Row(
-            call.id, header.is_job, header.fields.first_name or header.name, program_of(call.id),
-            header.fields.schedule, header.key, keys.identity(header)[0] if self._keys.has(call) else "",
-            state, attempts, offset + call.came_at, due_at, 0.0 if sent_at is None else offset + sent_at,
-            ended_at, expires_at, self.owner.is_far(call), error, answer,
-            self._inputs.serialized(call) if may_run else b"", header.raw, call.arguments if may_run else b"",
-        )  # fmt: skip
+            id=call.id,
+            is_job=header.is_job,
+            function=header.fields.first_name or header.name,
+            program=program_of(call.id),
+            schedule=header.fields.schedule,
+            key=header.key,
+            key_scope=keys.identity(header)[0] if self._keys.has(call) else "",
+            state=progress.state,
+            attempts=progress.attempts,
+            accepted_at=offset + call.came_at,
+            due_at=0.0 if progress.due_at is None else offset + progress.due_at,
+            started_at=0.0 if sent_at is None else offset + sent_at,
+            ended_at=ended_at,
+            expires_at=ended_at + self._kept_s(header, progress.state) if call.has_ended else 0.0,
+            is_shelved=self.owner.pauses.is_far(call),
+            error=progress.error,
+            answer=progress.answer,
+            inputs=self._inputs.serialized(call) if may_run else b"",
+            header=header.raw,
+            arguments=call.arguments if may_run else b"",
+        )
+
+    def _progress_of(self, call: Call) -> _Progress:
+        """Return what the row of an open call says."""
+        if self.owner.dag_runs.phase_of(call) == SENT:
+            return _Progress(states.RUNNING, call.failures + 1, call.last_error)
+        state = call.state
+        due_at = state.until if isinstance(state, Paused) and state.until > call.changed_at else None
+        return _Progress(states.WAITING, call.failures, call.last_error, due_at=due_at)
 
     def _kept_s(self, header: Header, state: str) -> float:
         config = self._config
@@ -276,10 +306,10 @@ class Ledger:
             self._held.add(call)
             if not call.header.is_job:
                 self._only_keys.add(call)
-            call.holds += 1
+            call.add_holder(Holder.ROW)
 
     def _drop(self, call: Call, now: float) -> None:
-        """Stop to follow a call."""
+        """Stop tracking a call."""
         self._dirty.pop(call, None)
         self.unstored.pop(call, None)
         self.unconfirmed.discard(call)
@@ -290,21 +320,21 @@ class Ledger:
         self._inputs.forget(call, now)
         if call in self._held:
             self._held.remove(call)
-            self.owner.results.release([call], now)
+            self.owner.holds.release([call], Holder.ROW, now)
 
     def _forget(self, call: Call, now: float) -> None:
         """Take an ended call out of the table, whoever holds it: another one may get its id."""
-        if call.state == DONE:
-            self._table.transition([call], FORGET, now)
-        self.owner.results.release(self._keys.remove(call), now)
+        if call.has_ended:
+            self._table.transition([call], FORGET, now, GONE)
+        self._keys.remove(call, now)
         self._drop(call, now)
 
     def _shelve(self, call: Call, now: float) -> bool:
         """Take a job out of the table, unless somebody waits for it there."""
-        if call.holds > 1 + self._keys.has(call) or self.owner.results.is_watched(call):
+        if call.holders.keys() - {Holder.ROW, Holder.KEY} or self.owner.results.is_watched(call):
             return False
         self.owner.inputs.wake([call])  # it forgets the calls that have waited for this one, and have ended
-        self._table.transition([call], SHELVE, now)
+        self._table.transition([call], SHELVE, now, GONE)
         self._forget(call, now)
         return True
 
@@ -319,25 +349,30 @@ class Ledger:
             self._shelve(call, now)
         while self._recalled and self._recalled[0][0] <= now:
             call = self._recalled.popleft()[1]
-            self.owner.results.release([call, *self._keys.remove(call)], now)
+            self._keys.remove(call, now)
+            self.owner.holds.release([call], Holder.TIME, now)
         self._load_due(now)
 
     def prepare(self, header: Header, ids: Sequence[str], now: float) -> None:
         """Bring back the calls that have these ids or the header's key, before calls are submitted."""
-        self._recall(self.rows.by_ids([id for id in ids if id not in self._table.calls]), now)
+        self.recall_ids(ids, now)
         if header.key and not self._keys.is_taken(header):
             self._recall_key(header.key, keys.identity(header)[0], now)
 
+    def recall_ids(self, ids: Iterable[str], now: float) -> None:
+        """Bring back the calls that are only rows."""
+        if missing := [id for id in ids if id not in self._table.calls]:
+            self._recall(self.rows.by_ids(missing), now)
+
     def recall_id(self, id: str, now: float) -> Call | None:
-        if id not in self._table.calls:
-            self._recall(self.rows.by_ids([id]), now)
+        self.recall_ids([id], now)
         return self._table.calls.get(id)
 
-    def _recall_name(self, name: str) -> Call | None:
-        """`CallOwner.find` has no time. That of the last change or heartbeat is near enough."""
-        if (call := self.recall_id(name, self._now)) is None:
-            self._recall_key(name, None, self._now)
-        return call or self._keys.latest.get(name)
+    def find(self, name: str, now: float) -> Call | None:
+        """As `CallOwner.find`, but a call that is only a row comes back into the table."""
+        if self.owner.find(name) is None and self.recall_id(name, now) is None:
+            self._recall_key(name, None, now)
+        return self.owner.find(name)
 
     def _recall_key(self, key: str, scope: str | None, now: float) -> None:
         if (row := self.rows.by_key(key, scope)) is not None and self._has_key(row, now):
@@ -361,7 +396,7 @@ class Ledger:
                 self._load(row, now)
             elif self.unix_s(now) < row.expires_at or self._has_key(row, now):
                 call = self._call_of(row, now)
-                call.holds += 1
+                call.add_holder(Holder.TIME)
                 self._recalled.append((now + RECALLED_S, call))
 
     def _load(self, row: Row, now: float) -> Call:
@@ -372,35 +407,35 @@ class Ledger:
         if row.state == states.RUNNING:
             error = failure(INTERRUPTED, cause=cb.RemoteError.EXECUTOR_DIED)
             owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
-        elif row.is_shelved and owner.is_far(call):
+        elif row.is_shelved and owner.pauses.is_far(call):
             self._far[call] = None
         else:
-            owner.pause(call, max(call.detail[1], now), now)
+            owner.pauses.pause(call, max(self._pause_of(row, call.header, now).until, now), now)
         return call
 
     def _call_of(self, row: Row, now: float) -> Call:
-        """Put a row into the table: DONE, or HELD without a timer."""
+        """Put a row into the table: `Ended`, or `Paused` without a timer."""
         header, offset = header_of(row.header), self.owner.sessions.unix_offset_s
         call = Call(
             row.id, header, b"" if row.ended_at else row.arguments, min(now, row.accepted_at - offset)
         )
-        call.failures = max(0, row.attempts - (row.state != states.WAITING))
         if row.ended_at:
-            call.state, call.detail = DONE, (_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
-            call.value = row.answer or answer_forms.stored_at(header.key_of(row.id))
-            call.events = (None, row.ended_at - offset, END, call.detail), now, STORE, call.detail
+            ended = Ended(_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
+            result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
+            self._table.load_ended(call, _failures_of(row), ended, result, row.ended_at - offset, now)
         else:
-            due = min(row.due_at - offset, now + longest_pause_s(header, row.attempts))
-            call.state, call.detail = HELD, (PAUSE, due, *[row.error] * bool(call.failures))
-            call.events = None, now, HOLD, call.detail
-        self._table.insert(call)
+            self._table.load_paused(call, _failures_of(row), self._pause_of(row, header, now), now)
         if self._has_key(row, now) and not self._keys.is_taken(header):
-            self._keys.add(call)
+            self._keys.add(call, now)
         return call
+
+    def _pause_of(self, row: Row, header: Header, now: float) -> Paused:
+        until = min(row.due_at - self.unix_s(0.0), now + longest_pause_s(header, row.attempts))
+        return Paused(until, row.error if _failures_of(row) else None)
 
     def _load_due(self, now: float) -> None:
         owner, most = self.owner, min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
-        if owner.is_draining:
+        if owner.mode.is_draining:
             self._has_more = False
             return
         if most <= 0 or (
@@ -412,8 +447,8 @@ class Ledger:
         for row in rows:
             if (call := self._table.calls.get(row.id)) is None:
                 self._loaded.add(self._load(row, now))
-            elif owner.is_far(call):
-                owner.pause(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
+            elif owner.pauses.is_far(call):
+                owner.pauses.pause(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
 
     # --- failed jobs ---
 
@@ -422,9 +457,9 @@ class Ledger:
         self.note_changes(now)
         call, rows = self._table.calls.get(id), self.rows.by_ids([id])
         if call is not None and call.header.is_job and call in self._held:
-            if call.state == DONE:
+            if call.has_ended:
                 return "its end is not on the disk yet: try again"
-            state = states.RUNNING if self.owner.state_of(call) == SENT else states.WAITING
+            state = states.RUNNING if self.owner.dag_runs.phase_of(call) == SENT else states.WAITING
         elif rows and rows[0].is_job and not 0 < rows[0].expires_at <= self.unix_s(now):
             state = rows[0].state
         else:
@@ -444,7 +479,7 @@ class Ledger:
         self.prepare(header, [], now)
         [call] = self._table.add(header, [id], [row.arguments], now)
         if header.key and not self._keys.is_taken(header):
-            self._keys.add(call)
+            self._keys.add(call, now)
         self._inputs.restore(call, row.inputs, now)
         owner.admit(call, now)
 
@@ -452,8 +487,7 @@ class Ledger:
 
     def reconcile(self, now: float) -> Work[None]:
         """Compare the table, as the journal has it, with the rows. Do this before `CallOwner.restore`."""
-        self._now, changed = now, self._table.changed
-        assert changed is not None
+        changed = self._table.changed
         changed.clear()
         for some in in_slices([*self._table.calls.values()]):
             calls = [call for call in some if call.header.is_kept and not call.header.is_step]
@@ -466,10 +500,13 @@ class Ledger:
                 if row is None or not _is_as_accepted(call, row):
                     changed[call] = None
             yield len(some)
+        for call in [each for each in self._table.calls.values() if each.inputs]:
+            self.recall_ids(call.inputs, now)  # their rows may have taken their places
+            yield len(call.inputs)
 
     def _has_ended(self, call: Call, row: Row) -> bool:
         """Return whether a row has ended since its call came, or without this journal, on another machine."""
-        is_unstored = call.state == DONE and call.events[2] != STORE
+        is_unstored = call.has_ended and call.latest_event != STORE
         return row.ended_at >= self.unix_s(call.came_at) and not is_unstored
 
     def restore_limits(self) -> list[Start]:
@@ -498,10 +535,22 @@ def longest_pause_s(header: Header, attempts: int) -> float:
 
 def _is_as_accepted(call: Call, row: Row) -> bool:
     """Return whether a call has only waited for an executor so far, and its row says so."""
-    is_untouched = call.state == QUEUED and call.events is None and not call.inputs
+    is_untouched = isinstance(call.state, Queued) and call.latest is None and not call.inputs
     return is_untouched and row.state == states.WAITING and row.header == call.header.raw
 
 
-def _last_error(call: Call) -> str:
-    details = (detail for _, _, detail in call.history() if type(detail) is tuple and detail[0] == PAUSE)
-    return next((detail[2] for detail in details if len(detail) > 2), "")
+def _failures_of(row: Row) -> int:
+    return max(0, row.attempts - (row.state != states.WAITING))
+
+
+def _end_of(call: Call, ended: Ended) -> _Progress:
+    """Return what the row of an ended call says."""
+    history = [each for each in call.history() if each.event not in (STORE, *MARKS)]
+    was_sent = len(history) > 1 and history[1].event == SEND
+    has_run = was_sent or ended.kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
+    answer = call.answer if answer_forms.is_result(call.answer) else b""
+    if len(answer) > MAX_ANSWER_BYTES:
+        answer = failure(ended.error or "its result is not in the store, which was full or did not answer")
+    state = states.STATE_AFTER.get(ended.kind, states.FAILED)
+    ended_at = history[0].at if history else call.changed_at
+    return _Progress(state, call.failures + has_run, ended.error, answer, ended_at)

@@ -14,7 +14,7 @@ import contextlib
 import hashlib
 from typing import Final
 
-from ray_sched.core.calls.call import DONE, header_of
+from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
@@ -38,7 +38,7 @@ class Schedules:
         self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
         for call in self._ledger.owner.table.calls.values():  # the journal may have a job that the disk lacks
             row = self.by_name.get(call.header.fields.schedule) if call.header.is_job else None
-            if row is not None and call.state != DONE and (at := _time_of(call.id)) >= row.next_at:
+            if row is not None and not call.has_ended and (at := _time_of(call.id)) >= row.next_at:
                 self.set(row.name, row._replace(last_job=call.id, last_at=at))
 
     def on_step(self, now: float) -> None:
@@ -96,7 +96,7 @@ class Schedules:
         at = cron.latest(row.next_at, unix_s)
         id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
         before = None if row.last_job == id else ledger.recall_id(row.last_job, now)
-        if before is not None and before.state != DONE:
+        if before is not None and not before.has_ended:
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
         if ledger.recall_id(id, now) is None:
             [call] = ledger.owner.table.add(header_of(row.header), [id], [row.arguments], now)

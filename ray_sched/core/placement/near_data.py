@@ -68,7 +68,7 @@ class NearData:
                 executor = max(room, key=lambda each: (sizes[each.ip], -each.left_us))
                 is_idle = not executor.left_us and not self._others(queue.kind)
                 moving_s = (sizes[ip] - sizes[executor.ip]) / BYTES_PER_S
-                waited_s = now - (call.events[1] if call.events else call.came_at)
+                waited_s = now - call.changed_at
                 is_due = waited_s >= moving_s * (1 if is_idle else PATIENCE)
                 if is_due and self._busy_s(ip, queue, now) >= moving_s and self._has_turn(call, executor):
                     return queue, call, executor

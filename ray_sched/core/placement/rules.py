@@ -1,11 +1,11 @@
 """Limits and locks: which of the calls that have one may wait for an executor?
 
-Such a call is HELD until it is first in its lock and its limit has room. Then it takes both. What it has
+Such a call is held until it is first in its lock and its limit has room. Then it takes both. What it has
 follows from its state in the table, so no failure can lose a slot.
 
 - A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
   through retries.
-- A call has its slot of a limit while it is QUEUED or SENT. Programs take turns for slots.
+- A call has its slot of a limit while it is queued or sent. Programs take turns for slots.
 - An attempt counts against a rate from then on, until a window after its executor has reported its start.
 - A call keeps both while its code may run: a DAG that has failed until its last function ends, and a call
   that is stopped until its process ends.
@@ -18,11 +18,23 @@ import heapq
 import itertools
 import math
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, RULES, SENT, STEPS, Call, CallerId
-from ray_sched.core.calls.table import HOLD, REMAKE, RETRY, CallTable
+from ray_sched.core.calls.call import Call, CallerId
+from ray_sched.core.calls.states import (
+    HOLD,
+    RELEASE,
+    REMAKE,
+    RETRY,
+    RETURN,
+    Held,
+    NeedsRules,
+    Paused,
+    Queued,
+    RunsSteps,
+    Sent,
+)
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.slices import SLICE
 from ray_sched.core.sorted_items import SortedItems
@@ -93,7 +105,7 @@ class Lock:
         self.depths: Counter[int] | None = None
         """Those above 0."""
         self.holder: Call | None = None
-        """The one that is QUEUED or SENT."""
+        """The one that is queued or sent."""
         self.executor: Address | None = None
 
     @property
@@ -102,9 +114,9 @@ class Lock:
 
 
 class Rules:
-    """`deepen` gives a QUEUED or HELD call a greater depth."""
+    """The table calls `on_changed`. This class makes no transitions itself."""
 
-    def __init__(self, table: CallTable, deepen: Callable[[Call, int, float], None]) -> None:
+    def __init__(self) -> None:
         self.limits: dict[str, NamedLimit] = {}
         self.locks: dict[str, Lock] = {}
         self.waiting: dict[Call, int] = {}
@@ -114,19 +126,17 @@ class Rules:
         """For the disk. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
         """The locks that have several calls: their negated number, and the name."""
-        self._table = table
-        self._deepen = deepen
+        self._too_shallow: dict[Call, int] = {}
         self._due_locks: dict[str, None] = {}
         self._due_limits: dict[NamedLimit, None] = {}
         self._timers: list[tuple[float, int, NamedLimit]] = []
         self._serials = itertools.count()
         self._lingering = Counter[Call]()
-        table.on_ruled = self._on_changed
 
     @property
     def due_at(self) -> float:
-        """When `grant` has something to do."""
-        if self._due_locks or self._due_limits:
+        """When `grant` or `take_too_shallow` has something to do."""
+        if self._due_locks or self._due_limits or self._too_shallow:
             return -math.inf
         return self._timers[0][0] if self._timers else math.inf
 
@@ -182,13 +192,13 @@ class Rules:
         lock = lock or self.locks.setdefault(name, Lock())
         lock.calls[call] = depth
         self._on_resized(name, len(lock.calls) - 1, len(lock.calls))
-        if call.events and call.events[2] == REMAKE:  # later calls of the lock may need its result
+        if call.latest_event == REMAKE:  # later calls of the lock may need its result
             lock.calls.move_to_end(call, last=False)
         if depth:
             lock.depths = lock.depths or Counter()
             lock.depths[depth] += 1
             if lock.holder is not None:
-                self._deepen_holders([lock.holder], depth, now)
+                self._deepen_holders([lock.holder], depth)
             self._due_locks[name] = None
 
     def _check_inputs(
@@ -197,9 +207,13 @@ class Rules:
         seen, open = {call}, [call]
         while open and len(seen) < MAX_SEARCHED:
             for each in inputs_of(open.pop()):
-                if each in seen or each.state == DONE or each in ahead:
+                if each in seen or each.has_ended or each in ahead:
                     continue
-                if each.header.lock == call.header.lock and _is_paused(each) and each.header.is_delayed:
+                if (
+                    each.header.lock == call.header.lock
+                    and isinstance(each.state, Paused)
+                    and each.header.is_delayed
+                ):
                     raise BadMessageError(
                         f"it needs the result of call {each.id}, which would come after it in the lock "
                         f"{call.header.lock!r}: give it a later time, or another lock"
@@ -207,38 +221,41 @@ class Rules:
                 seen.add(each)
                 open.append(each)
 
-    def hold(self, call: Call, now: float) -> None:
-        """Let a call wait that has joined, and needs nothing else. Raises NoSuchLimitError."""
-        header = call.header
-        if header.limit:
-            self.limit_named(header.limit)
-        if call.state != HELD or call.detail[0] != RULES:
-            self._table.transition([call], HOLD, now, (RULES,))
+    def hold(self, call: Call) -> None:
+        """Let a call wait that has joined, and whose state is `NeedsRules`. Its limit must exist."""
         if call not in self.waiting:
             self.waiting[call] = len(call.arguments)
             self.bytes += len(call.arguments)
-        self._go_on(call, now)
+        self._go_on(call)
 
-    def _go_on(self, call: Call, now: float) -> None:
+    def _go_on(self, call: Call) -> None:
         if call.header.lock:
             self._due_locks[call.header.lock] = None
         elif call not in self._lingering:
-            self._queue_for_limit(call, now)
+            self._queue_for_limit(call, call.header.depth)
 
-    def _queue_for_limit(self, call: Call, now: float) -> None:
+    def _queue_for_limit(self, call: Call, depth: int) -> None:
         header, serial = call.header, next(self._serials)
         limit = self.limits[header.limit]
         round = limit.rounds[call.turn] = max(limit.round, limit.rounds.get(call.turn, 0) + 1)
         limit.waiting[call] = serial
-        heapq.heappush(limit.order, (-header.depth, -header.priority, round, serial, call))
+        heapq.heappush(limit.order, (-depth, -header.priority, round, serial, call))
         self._due_limits[limit] = None
-        if header.depth:
-            self._deepen_holders(limit.unstarted, header.depth, now)
+        if depth:
+            self._deepen_holders(limit.unstarted, depth)
 
-    def _deepen_holders(self, holders: Iterable[Call], depth: int, now: float) -> None:
-        shallow = [each for each in holders if each.state == QUEUED and each.header.depth < depth]
+    def _deepen_holders(self, holders: Iterable[Call], depth: int) -> None:
+        shallow = [each for each in holders if isinstance(each.state, Queued) and each.header.depth < depth]
         for call in sorted(shallow, key=lambda call: (call.came_at, call.id)):
-            self._deepen(call, depth, now)
+            self._deepen(call, depth)
+
+    def _deepen(self, call: Call, depth: int) -> None:
+        self._too_shallow[call] = max(depth, self._too_shallow.get(call, 0))
+
+    def take_too_shallow(self) -> Iterable[tuple[Call, int]]:
+        """Return the calls that need a greater depth, each with that depth."""
+        calls, self._too_shallow = self._too_shallow, {}
+        return calls.items()
 
     def grant(self, now: float) -> Iterator[Call]:
         """Yield a slice of the calls that take their locks and limits. The caller releases each at once."""
@@ -266,13 +283,14 @@ class Rules:
         lock = self.locks.get(name)
         if lock is None or lock.holder is not None or (call := lock.first) not in self.waiting:
             return None
-        is_deeper = bool(lock.depths) and (depth := max(lock.depths or ())) > call.header.depth
+        depth = max([call.header.depth, *(lock.depths or ())])
+        is_deeper = depth > call.header.depth
         if is_deeper:
-            self._deepen(call, depth, now)
+            self._deepen(call, depth)
         if not call.header.limit:
             return call
         if is_deeper or call not in self.limits[call.header.limit].waiting:
-            self._queue_for_limit(call, now)
+            self._queue_for_limit(call, depth)
         return None
 
     def _fill(self, limit: NamedLimit, now: float) -> Iterator[Call]:
@@ -309,26 +327,25 @@ class Rules:
             self._lingering.update([call] * (count - 1))
             return
         if call not in self.waiting:
-            self._on_changed([call], now)
+            self.on_changed(call, now)
         else:  # for its next attempt
             self._let_go(call, now)
-            self._go_on(call, now)
+            self._go_on(call)
 
-    def _on_changed(self, calls: Sequence[Call], now: float) -> None:
-        """Follow the transitions of calls. This makes none itself."""
-        for call in calls:
-            lock, is_open = self.locks.get(call.header.lock), call.state in (HELD, QUEUED, SENT)
-            if call.state != HELD or call.detail[0] != RULES:
-                self.bytes -= self.waiting.pop(call, 0)
-                if (limit := self.limits.get(call.header.limit)) is not None:
-                    limit.waiting.pop(call, None)
-            if call.state == SENT and lock is not None:
-                lock.executor = call.detail[0][0]
-            if _is_active(call) or call in self._lingering:
-                continue
-            self._let_go(call, now)
-            if not is_open and lock is not None and call in lock.calls:
-                self._leave(call, lock)
+    def on_changed(self, call: Call, now: float) -> None:
+        """Follow a transition of a call."""
+        lock, state = self.locks.get(call.header.lock), call.state
+        if not isinstance(state, NeedsRules):
+            self.bytes -= self.waiting.pop(call, 0)
+            if (limit := self.limits.get(call.header.limit)) is not None:
+                limit.waiting.pop(call, None)
+        if isinstance(state, Sent) and lock is not None:
+            lock.executor = state.executor
+        if isinstance(state, Queued) or _has_begun(call) or call in self._lingering:
+            return
+        self._let_go(call, now)
+        if not isinstance(state, Held) and lock is not None and call in lock.calls:
+            self._leave(call, lock)
 
     def _let_go(self, call: Call, now: float) -> None:
         header = call.header
@@ -339,7 +356,7 @@ class Rules:
             if call in limit.unstarted:
                 limit.unstarted.remove(call)
                 if _may_have_started(call):  # its executor is gone, and has not said so
-                    self._count(limit, call, call.failures - (call.events[2] == RETRY), now)
+                    self._count(limit, call, call.failures - (call.latest_event == RETRY), now)
             self._due_limits[limit] = None
 
     def _leave(self, call: Call, lock: Lock) -> None:
@@ -359,12 +376,14 @@ class Rules:
 
     # --- after a restart ---
 
-    def restore(self, starts: Iterable[Start], due_at: Callable[[Call], float], now: float) -> None:
+    def restore(
+        self, in_table: Iterable[Call], starts: Iterable[Start], due_at: Callable[[Call], float], now: float
+    ) -> None:
         """Give all calls of the table their places, before any is granted.
 
         `starts` are those on the disk, which may lack the latest. `due_at` says when a call has joined.
         """
-        calls = [call for call in self._table.calls.values() if call.header.is_ruled]
+        calls = [call for call in in_table if call.header.is_ruled]
         known = {start.attempt: start for start in starts}
         for call in calls:
             for start in _ended_attempts(call) if call.header.limit else ():
@@ -376,7 +395,8 @@ class Rules:
         for call in sorted(
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
         ):
-            if call.state != DONE and (call.failures or not _is_paused(call) or due_at(call) <= now):
+            is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
+            if not call.has_ended and not is_early:
                 self.join(call, lambda call: (), now)
             if _has_begun(call):
                 self._take(call)
@@ -417,26 +437,20 @@ def describe(limit: NamedLimit, now: float) -> str:
 
 def _ended_attempts(call: Call) -> Iterator[Start]:
     """Yield the attempts that a call's history has, each with the time of its end."""
-    if call.state == DONE:
-        yield Start(call.header.limit, f"{call.id}/{call.failures}", call.events[1])
-    failed_at = [at for at, event, _ in call.history() if event in (RETRY, REMAKE)]
+    if call.has_ended:
+        yield Start(call.header.limit, f"{call.id}/{call.failures}", call.changed_at)
+    failed_at = [each.at for each in call.history() if each.event in (RETRY, REMAKE)]
     for later, at in enumerate(failed_at, 1):
         yield Start(call.header.limit, f"{call.id}/{call.failures - later}", at)
 
 
-def _is_paused(call: Call) -> bool:
-    return call.state == HELD and call.detail[0] == PAUSE
-
-
-def _is_active(call: Call) -> bool:
-    return call.state == QUEUED or _has_begun(call)
-
-
 def _has_begun(call: Call) -> bool:
-    return call.state == SENT or (call.state == HELD and call.detail[0] == STEPS)
+    return isinstance(call.state, (Sent, RunsSteps))
 
 
 def _may_have_started(call: Call) -> bool:
     """Return whether a call that has lost its slot was at an executor, and has not come back unstarted."""
-    events = [event for _, event, _ in itertools.islice(call.history(), 2)]
-    return len(events) < 2 or (events[0] != HOLD and events[1] not in ("release", "return"))
+    latest = call.latest
+    if latest is None or latest.before is None:
+        return True
+    return latest.event != HOLD and latest.before.event not in (RELEASE, RETURN)

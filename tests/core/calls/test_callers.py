@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.callers import CROWDED_S, IDLE_S, KEPT_S, MESSAGE_BYTES, QUIET_S, Callers
 from ray_sched.core.calls.effects import Effects
 from ray_sched.wire import answer_forms
@@ -19,12 +19,11 @@ class Client:
     def __init__(self, max_bytes: int = 2**30) -> None:
         self.effects = Effects()
         self.released: list[str] = []
-        self.callers = Callers(
-            self.effects,
-            lambda calls, now: self.released.extend(call.id for call in calls),
-            max_bytes,
-            STREAM,
-        )
+        self.callers = Callers(self.effects, self, max_bytes, STREAM)
+
+    def release(self, calls: list[Call], holder: Holder, now: float) -> None:
+        """As `Holds.release`."""
+        self.released += [call.id for call in calls if call.holders == {holder: 1}]
 
     def answer(self, *ids: str, size: int = 1) -> list[tuple[int, list[str]]]:
         for id in ids:

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from ray_sched.core.calls.blobs import BLOBS
-from ray_sched.core.calls.call import HELD, INPUTS, QUEUED
+from ray_sched.core.calls.call import Result
 from ray_sched.core.calls.inputs import FREED, LOST, NOT_STORED
+from ray_sched.core.calls.states import QUEUED, SUCCEEDED, NeedsInputs
 from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -25,7 +26,7 @@ def test_a_call_is_held_until_all_inputs_have_results_and_gets_them() -> None:
     group = Pipelines(3)
     a, b = group.needs("a") + group.needs("b")
     assert group.needs("c", "a", "b") == [] == group.finish(a, 1)
-    assert (group.calls["c"].state, group.calls["c"].detail) == (HELD, (INPUTS,))
+    assert group.calls["c"].state == NeedsInputs()
     assert group.dispatcher.waiting.count == 0, "it does not make a cluster grow"
     [c] = group.finish(b, 2)
     assert inputs_of(c) == {"a": value(1), "b": value(2)}
@@ -171,7 +172,7 @@ def test_an_error_goes_through_a_long_chain_without_recursion() -> None:
     group.owner.results.depart(header().caller, group.now)
     group.end(first, pb.Outcome.FAILED)
     assert not group.calls
-    assert group.owner.table.latest_ended[-1].detail[1] == "its input 0 has failed: it broke"
+    assert group.owner.table.latest_ended[-1].latest.state.error == "its input 0 has failed: it broke"
 
 
 def test_the_work_for_a_call_is_linear_in_its_inputs() -> None:
@@ -184,7 +185,7 @@ def test_the_work_for_a_call_is_linear_in_its_inputs() -> None:
             owner.submit(header(), ["sum"], [b""], group.now, b"", [names])
             for name in names:
                 owner.dispatcher.waiting.remove(call := group.calls[name])
-                owner._end(call, pb.Outcome.DONE, "", b"", group.now)
+                owner.attempts.end(call, SUCCEEDED, Result(b""), group.now)
                 owner.release_due(group.now)
         finally:
             sys.setprofile(None)
@@ -397,7 +398,7 @@ def test_a_queued_call_does_not_run_with_the_error_of_an_input_that_was_made_aga
     group.kept(0, "a", is_missing=True)
     group.locate("a")
     [again] = group.finish(busy)
-    assert again.id == "a" and group.calls["b"].state == QUEUED
+    assert again.id == "a" and group.calls["b"].state.phase == QUEUED
     [b] = group.end(again, pb.Outcome.FAILED, "no such file")
     assert answer_forms.is_blob(inputs_of(b)["a"])
     group.miss(b, "a")

@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from ray_sched.core.calls.attempts import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.owner.attempts import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
+from ray_sched.wire import calls_pb2 as pb
 from tests.core.group import RUNNING, Group, header, ids, value
 
 A = "10.0.0.1", 0
@@ -148,3 +149,11 @@ def test_new_runs_arrive_after_the_clock_was_set_back(group: Group) -> None:
     group.now -= 500.0
     group.restart()
     assert ids(group.call(id="next")) == ["next"]
+
+
+def test_a_late_message_from_before_the_clock_was_set_back_blocks_no_executor(group: Group) -> None:
+    outcomes, session = group.nodes[0].outcomes, group.owner.sessions.by_address[A]
+    outcomes.on_run(pb.Run(session=session.id, first=session.sent + 10**10), group.now)
+    outcomes.schedulers[0].next.Clear()  # its report of missed runs has come already
+    assert not group.call(id="ignored", retries=1)
+    assert ids(group.later(3)) == ["ignored"]

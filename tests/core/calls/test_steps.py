@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.calls.call import QUEUED, SENT
+from ray_sched.core.calls.states import QUEUED, SENT, Ended
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.wire import calls_pb2 as pb
@@ -51,9 +51,9 @@ def test_a_dag_waits_until_one_of_its_steps_was_sent() -> None:
     group = Group(1)
     group.call()
     group.call(DIAMOND, "1")
-    assert group.owner.state_of(group.calls["1"]) == QUEUED
+    assert group.owner.dag_runs.phase_of(group.calls["1"]) == QUEUED
     group.finish(0)
-    assert group.owner.state_of(group.calls["1"]) == SENT
+    assert group.owner.dag_runs.phase_of(group.calls["1"]) == SENT
     assert not group.cancel("1")
 
 
@@ -114,7 +114,7 @@ def test_a_job_fails_if_a_later_sink_does(group: Group) -> None:
     b, c = branches(group, "fork", detached=True)
     group.finish(c, "first")
     group.end(b)
-    assert group.calls["1"].detail == (pb.Outcome.FAILED, "it broke")
+    assert group.calls["1"].state == Ended(pb.Outcome.FAILED, "it broke")
 
 
 def test_a_response_address_gets_the_result_of_each_sink(group: Group) -> None:

@@ -10,40 +10,68 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_sched.core.calls import table as events
-from ray_sched.core.calls.call import DONE, HELD, PAUSE, QUEUED, SENT
-from ray_sched.core.calls.table import FORGOTTEN, SNAPSHOT_CALLS, TRANSITIONS, CallTable
+from ray_sched.core.calls import states as events
+from ray_sched.core.calls.call import NO_RESULT, Call, Result
+from ray_sched.core.calls.states import (
+    GONE,
+    IN_QUEUE,
+    MARKS,
+    SUCCEEDED,
+    TRANSITIONS,
+    Ended,
+    HandedOver,
+    NeedsArguments,
+    NeedsInputs,
+    NeedsRules,
+    Paused,
+    Queued,
+    RunsSteps,
+    Sent,
+    State,
+)
+from ray_sched.core.calls.table import SNAPSHOT_CALLS, CallTable, IllegalTransitionError
 from tests.core.group import header
 
-DETAIL = (PAUSE, 9.0)
-WAYS = {QUEUED: [], HELD: [events.HOLD], SENT: [events.SEND], DONE: [events.END]}
-LEGAL = {
-    QUEUED: {"send": SENT, "hand over": SENT, "expand": HELD, "hold": HELD, "end": DONE},
-    HELD: {"retry": HELD, "hold": HELD, "release": QUEUED, "end": DONE, "shelve": FORGOTTEN},
-    SENT: {
-        "return": QUEUED, "retry": HELD, "hold": HELD, "cancel": SENT, "stream": SENT, "end": DONE,
-        "give up": SENT, "forget": FORGOTTEN,
-    },
-    DONE: {"store": DONE, "remake": HELD, "forget": FORGOTTEN},
+THERE = "10.0.0.1", 0
+AFTER: dict[str, State] = {
+    "send": Sent(THERE, 5, ((1, 0),)), "hand over": HandedOver((THERE,), ((1, 0),)), "return": IN_QUEUE,
+    "expand": RunsSteps(3, b"dag"), "retry": Paused(9.0, "it broke"), "hold": Paused(9.0),
+    "release": IN_QUEUE, "end": Ended(1, "it broke"), "store": SUCCEEDED, "remake": NeedsInputs(),
+    "forget": GONE, "shelve": GONE,
 }  # fmt: skip
+WHILE_HELD = {"retry", "hold", "release", "end"}
+LEGAL = {
+    Queued: {"send", "hand over", "expand", "hold", "end"},
+    Paused: {*WHILE_HELD, "shelve"},
+    RunsSteps: WHILE_HELD,
+    NeedsInputs: WHILE_HELD,
+    Sent: {"return", "retry", "hold", "cancel", "stream", "end"},
+    HandedOver: {"return", "give up", "end", "forget"},
+    Ended: {"store", "remake", "forget"},
+}
+WAYS = [[], ["hold"], ["expand"], ["end", "remake"], ["send"], ["hand over"], ["end"]]
+
+
+def apply(table: CallTable, call: Call, event: str, at: float) -> None:
+    if event in MARKS:
+        table.mark(call, event, at)
+    elif event == "send":
+        table.transition([call], event, at, AFTER[event], runs=[7])
+    else:
+        results = [Result(b"result", at > 9, 0, b"copy" * (at > 9))] if event in ("end", "store") else None
+        table.transition([call], event, at, AFTER[event], results=results)
+
+
+def history(call: Call) -> list[tuple[Any, ...]]:
+    return [(each.event, each.at, each.state) for each in call.history()]
 
 
 def rows(table: CallTable) -> list[tuple[Any, ...]]:
     return [
-        (
-            c.id,
-            c.header.raw,
-            c.arguments,
-            c.came_at,
-            c.state,
-            c.detail,
-            c.value,
-            c.failures,
-            c.marks,
-            [*c.history()][:1],
-        )
+        (c.id, c.header.raw, c.arguments, c.came_at, c.state, c.result, c.failures, c.marks, history(c)[:1],
+         isinstance(c.state, Sent) and c.run)
         for c in table.calls.values()
-    ]
+    ]  # fmt: skip
 
 
 def restored(records: Iterable[Any]) -> CallTable:
@@ -53,48 +81,77 @@ def restored(records: Iterable[Any]) -> CallTable:
     return table
 
 
-@pytest.mark.parametrize("state", LEGAL)
-def test_only_legal_events_change_a_call(state: str) -> None:
+@pytest.mark.parametrize("way", WAYS, ids=str)
+def test_only_legal_events_change_a_call(way: list[str]) -> None:
     for event in TRANSITIONS:
         table = CallTable(10)
-        calls = table.add(header(), ["1"], [b""], 1.0)
-        for earlier in WAYS[state]:
-            table.transition(calls, earlier, 2.0, DETAIL)
-        records = len(table.records)
-        if event in LEGAL[state]:
-            table.transition(calls, event, 3.0, DETAIL)
+        (call,) = table.add(header(), ["1"], [b""], 1.0)
+        for earlier in way:
+            apply(table, call, earlier, 2.0)
+        before, records = call.state, len(table.records)
+        if event in LEGAL[type(before)]:
+            apply(table, call, event, 3.0)
+            assert (call.state, len(table.records)) == (AFTER.get(event, before), records + 1)
         else:
-            with pytest.raises(KeyError):
-                table.transition(calls, event, 3.0, DETAIL)
-        assert calls[0].state == LEGAL[state].get(event, state)
-        assert len(table.records) - records == (event in LEGAL[state])
+            with pytest.raises(IllegalTransitionError):
+                apply(table, call, event, 3.0)
+            assert (call.state, len(table.records)) == (before, records)
 
 
-def test_a_batch_takes_one_record_for_each_transition() -> None:
+def test_an_event_leads_only_to_its_state() -> None:
     table = CallTable(10)
-    calls = table.add(header(), ["1", "2"], [b"one", b"two"], 1.0)
-    table.transition(calls, events.SEND, 2.0, "there", [7, 8])
-    assert [(call.detail, call.value) for call in calls] == [("there", 7), ("there", 8)]
-    assert len(table.records) == 2
+    with pytest.raises(IllegalTransitionError):
+        table.transition(table.add(header(), ["1"], [b""], 1.0), events.HOLD, 2.0, SUCCEEDED)
+
+
+def test_a_batch_takes_one_record_and_one_state_for_each_transition() -> None:
+    table = CallTable(10)
+    one, two = calls = table.add(header(), ["1", "2"], [b"one", b"two"], 1.0)
+    table.transition(calls, events.SEND, 2.0, AFTER["send"], runs=[7, 8])
+    assert (one.run, two.run, len(table.records)) == (7, 8, 2) and one.latest is two.latest
 
 
 def test_a_call_keeps_its_arguments_while_it_may_run_again() -> None:
     table = CallTable(10)
-    (call,) = calls = table.add(header(), ["1"], [b"given"], 1.0)
+    (call,) = table.add(header(), ["1"], [b"given"], 1.0)
     for at, event in enumerate(("send", "return", "send", "retry", "release", "send")):
-        table.transition(calls, event, at, DETAIL)
+        apply(table, call, event, at)
     assert (call.arguments, call.failures, call.sent_at()) == (b"given", 1, 5)
-    table.transition(calls, events.END, 6.0, values=[b"result"])
+    apply(table, call, "end", 6.0)
     assert (call.arguments, call.answer) == (b"", b"result")
 
 
 def test_only_the_latest_forgotten_calls_are_remembered_and_not_their_results() -> None:
     table = CallTable(2)
     calls = table.add(header(), ["1", "2", "3"], [b""] * 3, 1.0)
-    table.transition(calls, events.END, 2.0, values=[b"result"] * 3)
-    table.transition(calls, events.FORGET, 3.0)
+    table.transition(calls, events.END, 2.0, SUCCEEDED, results=[Result(b"result")] * 3)
+    table.transition(calls, events.FORGET, 3.0, GONE)
     assert not table.calls
-    assert [(call.id, call.value) for call in table.forgotten] == [("2", None), ("3", None)]
+    assert [(call.id, call.result) for call in table.forgotten] == [("2", NO_RESULT), ("3", NO_RESULT)]
+
+
+@pytest.mark.parametrize(
+    ("event", "detail", "values", "state"),
+    [
+        ("send", ((THERE,), 5, ((1, 0),)), [7], AFTER["send"]),
+        ("hand over", ((THERE,), 0, ((1, 0),)), None, AFTER["hand over"]),
+        ("hold", ("pause", 9.0), None, Paused(9.0)),
+        ("hold", ("pause", 9.0, ""), None, Paused(9.0, "")),
+        ("hold", ("arguments", 9.0), None, NeedsArguments(9.0)),
+        ("hold", ("inputs",), None, NeedsInputs()),
+        ("hold", ("rules",), None, NeedsRules()),
+        ("expand", ("steps", 3, b"dag"), None, RunsSteps(3, b"dag")),
+        ("end", (0, ""), [b"result"], SUCCEEDED),
+        ("end", (1, "it broke"), [(b"result", 2, b"lattice")], Ended(1, "it broke")),
+    ],
+)
+def test_records_have_the_form_of_released_journals(
+    event: str, detail: Any, values: Any, state: State
+) -> None:
+    table = restored([("add", ["1"], 1.0, header().raw, [b""]), (event, ["1"], 2.0, detail, values)])
+    assert table.calls["1"].state == state
+    ((_, _, _, _, [fields]),) = table.snapshot()
+    assert fields == (b"", 1.0, state.phase, detail, values and values[0], 0, (), (2.0, event, detail))
 
 
 @given(st.data())
@@ -115,11 +172,10 @@ def test_the_records_restore_the_table_also_after_a_snapshot(data: st.DataObject
             table.rewrite(next(iter(table.calls.values())), header("other"), b"other", step)
         else:
             call = table.calls[data.draw(st.sampled_from([*table.calls]))]
-            event = data.draw(st.sampled_from([*LEGAL[call.state]]))
-            table.transition([call], event, step, (event, step), [step])
+            apply(table, call, data.draw(st.sampled_from(sorted(LEGAL[type(call.state)]))), step)
     replayed = restored(table.records)
     assert rows(replayed) == rows(restored(shortened + table.records[begun:])) == rows(table)
-    assert [[*c.history()] for c in replayed.calls.values()] == [[*c.history()] for c in table.calls.values()]
+    assert [*map(history, replayed.calls.values())] == [*map(history, table.calls.values())]
 
 
 def test_a_snapshot_of_many_calls_has_records_of_a_limited_size() -> None:

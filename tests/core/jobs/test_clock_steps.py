@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.calls.attempts import LONGEST_JOB_PAUSE_S
 from ray_sched.core.clock import SETTLE_S
+from ray_sched.core.owner.attempts import LONGEST_JOB_PAUSE_S
 from ray_sched.core.placement.rules import Start
 from ray_sched.wire import jobs_pb2
 from tests.core.jobs.head import DAY, HOUR, START, Head

@@ -220,7 +220,7 @@ def test_a_job_that_is_not_nearly_due_is_only_a_row(stopped: Head) -> None:
     head = stopped.up(**{"scheduler.max_waiting_calls": 1})
     ids = [f"{PROGRAM}-{number}" for number in range(4)]
     head.submit(*ids, delay_s=DAY)
-    assert not head.calls and not head.owner.timers
+    assert not head.calls and not head.owner.pauses.timers
     head.submit(ids[0], delay_s=1)
     head.later(5)
     assert not head.calls and not head.running

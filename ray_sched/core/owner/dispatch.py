@@ -1,8 +1,8 @@
-"""Which QUEUED calls go to which executor, and when?
+"""Which queued calls go to which executor, and when?
 
-Calls wait in `queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one header
-that follow each other go together, as many as fit. `placement/original_executors.py` says which calls may go
-to original executors. For functions with batches, `setup` or state see `placement/function_queues.py`.
+Calls wait in `calls/queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one
+header that follow each other go together, as many as fit. `placement/original_executors.py` says which calls
+may go to original executors. For functions with batches, `setup` or state see `placement/function_queues.py`.
 """
 
 from __future__ import annotations
@@ -10,24 +10,27 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Final, Protocol
+from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.steps import DagRun
-from ray_sched.core.calls.table import HAND_OVER, SEND, CallTable
+from ray_sched.core.calls.states import HAND_OVER, SEND, Candidates, HandedOver, Sent
+from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.notices import Notices, Unsendable
 from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
-from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.near_data import NearData
@@ -39,6 +42,7 @@ from ray_sched.core.placement.original_executors import (
 )
 from ray_sched.core.placement.references import may_refer, references_of
 from ray_sched.core.placement.reserve import Reserves
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import Policy, Request, Rng
 from ray_sched.core.stats.arrivals import Arrivals
@@ -55,25 +59,18 @@ MAX_RUNS_AT_ONCE: Final = 200
 """Messages that are sent before the Ingress looks at its ports again."""
 
 
-class Owner(Protocol):
-    """What the dispatcher needs of `CallOwner`."""
-
-    def dag_run_of(self, step: Call) -> DagRun: ...
-    def expand(self, call: Call, plan: Plan, now: float) -> None: ...
-    def preferred(self, call: Call) -> Address | None: ...
-    def on_handed_over(self, call: Call, now: float) -> None: ...
-    def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None: ...
-
-
 class Dispatcher:
     def __init__(
         self,
         config: Config,
-        owner: Owner,
         table: CallTable,
         executors: ExecutorTable,
         sessions: Sessions,
+        handed_over: HandedOverCalls,
         inputs: Inputs,
+        rules: Rules,
+        dag_runs: DagRuns,
+        notices: Notices,
         effects: Effects,
         policy: Policy,
         rng: Rng,
@@ -88,7 +85,10 @@ class Dispatcher:
         self.to_add = ToAdd()
         self.sent = 0
         """How many calls were sent."""
-        self._owner = owner
+        self._handed_over = handed_over
+        self._rules = rules
+        self._dag_runs = dag_runs
+        self._notices = notices
         self._table = table
         self._executors = executors
         self._sessions = sessions
@@ -100,7 +100,7 @@ class Dispatcher:
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
             config, self.waiting, executors, self._choice, self.traits, self._bytes_of, self._is_short,
-            owner.preferred, lambda call: self._request_with_references(call, call.header.name),
+            rules.executor_of, lambda call: self._request_with_references(call, call.header.name),
         )  # fmt: skip
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
@@ -141,7 +141,7 @@ class Dispatcher:
         first: bool = False,
         again: bool = False,
     ) -> None:
-        """Let QUEUED calls with one header wait, `first` before all others of their function.
+        """Let `Queued` calls with one header wait, `first` before all others of their function.
 
         Raises RaySchedError if none of them can run, and has then changed nothing. Only a call that `is_new`
         is refused for a lack of executors, and a continuation. A DAG call that is placed `again` was meant
@@ -174,7 +174,8 @@ class Dispatcher:
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._may_come(kind, now):
                 raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
-        self._owner.expand(call, plan, now)
+        self._dag_runs.begin(call, plan, now)
+        self.arrivals.on_dag(plan.name, plan.names, now)
         return False
 
     def _queue_of_function(self, call: Call, is_new: bool, now: float) -> CallQueue:
@@ -289,7 +290,7 @@ class Dispatcher:
                     return bool(waiting.by_function) and self._send_of_function(None, now)
             except RaySchedError as error:
                 waiting.remove(call)
-                self._owner.on_unsendable(call, error, now)
+                self._notices.append(Unsendable(call, error))
         return True
 
     def _follow_releases(self, now: float) -> None:
@@ -298,7 +299,7 @@ class Dispatcher:
             try:
                 self.place([call], now, again=True)
             except RaySchedError as error:
-                self._owner.on_unsendable(call, error, now)
+                self._notices.append(Unsendable(call, error))
 
     def _next_with_room(self) -> tuple[CallQueue, Call, Executor | None] | None:
         """Return the call whose turn it is with its queue, and the executor if there is no choice."""
@@ -375,7 +376,7 @@ class Dispatcher:
 
     def _executor_of_lock(self, call: Call, kind: str) -> Executor | None:
         """Return the executor that ran the last call with this lock, if it is idle."""
-        address = self._owner.preferred(call)
+        address = self._rules.executor_of(call)
         last = None if address is None else self._executors.executors.get(address)
         return last if last and last.has_room and last.kind == kind and not last.runs else None
 
@@ -393,7 +394,7 @@ class Dispatcher:
     def _bytes_of(self, call: Call) -> int:
         if not call.header.is_step:
             return len(call.arguments) + call.input_bytes
-        run = self._owner.dag_run_of(call)
+        run = self._dag_runs.of_step(call)
         return len(run.arguments_of(call)) + run.call.input_bytes
 
     def _is_short(self, call: Call, kind: str) -> bool:
@@ -415,7 +416,7 @@ class Dispatcher:
 
     def _request_with_references(self, call: Call, function: str) -> Request:
         header = call.header
-        arguments = self._owner.dag_run_of(call).arguments_of(call) if header.is_step else call.arguments
+        arguments = self._dag_runs.of_step(call).arguments_of(call) if header.is_step else call.arguments
         if not may_refer(arguments):
             return _without_references(function)
         given = header.parse_arguments(arguments)
@@ -428,7 +429,7 @@ class Dispatcher:
         """The calls have one header, unless they are a batch."""
         header, session = calls[0].header, self._sessions.by_address[executor.address]
         if header.is_step or is_batch:
-            runs = [self._owner.dag_run_of(call) if call.header.is_step else None for call in calls]
+            runs = [self._dag_runs.of_step(call) if call.header.is_step else None for call in calls]
             wholes = [run.call if run else call for run, call in zip(runs, calls, strict=True)]
             arguments = [
                 run.arguments_of(c) if run else c.arguments for run, c in zip(runs, calls, strict=True)
@@ -446,8 +447,8 @@ class Dispatcher:
             message.headers.extend([call.header.raw for call in calls])
         constant = _run_fields(None if is_batch else header, functions, codes, pin)
         numbers = self._sessions.send(session, calls, constant, message)
-        detail = (executor.address,), session.id, (self._executors.room[executor.kind].sizes,)
-        self._table.transition(calls, SEND, now, detail, numbers)
+        sent = Sent(executor.address, session.id, (self._executors.room[executor.kind].sizes,))
+        self._table.transition(calls, SEND, now, sent, runs=numbers)
         if is_batch:
             for call in calls:
                 self._count(call.header, functions, [executor], 1, now)
@@ -514,12 +515,15 @@ class Dispatcher:
         call: Call,
         functions: tuple[str, ...],
         picked: list[Executor],
-        sizes: tuple[tuple[int, int], ...],
+        sizes: tuple[Candidates, ...],
         now: float,
     ) -> None:
-        self._table.transition([call], HAND_OVER, now, (tuple([each.address for each in picked]), 0, sizes))
+        self._table.transition(
+            [call], HAND_OVER, now, HandedOver(tuple([each.address for each in picked]), sizes)
+        )
         self._count(call.header, functions, picked, 1, now)
-        self._owner.on_handed_over(call, now)
+        self._handed_over.add(call, now)
+        self._inputs.on_over([call], now)
 
 
 _without_references: Final = lru_cache(maxsize=1024)(Request)

@@ -1,0 +1,32 @@
+"""When does a call leave the table? When it is over, and its last holder has let go (see `Holder`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ray_sched.core.calls.blobs import Blobs
+from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.states import FORGET, GONE
+from ray_sched.core.calls.table import CallTable
+
+
+class Holds:
+    def __init__(self, table: CallTable, blobs: Blobs) -> None:
+        self._table = table
+        self._blobs = blobs
+
+    def release(self, calls: Iterable[Call], holder: Holder, now: float) -> None:
+        """Take one hold off each call, and forget those that nothing needs any more."""
+        unheld = []
+        for call in calls:
+            call.remove_holder(holder)
+            if not call.holders:
+                unheld.append(call)
+        if unheld:
+            self.forget_unheld(unheld, now)
+
+    def forget_unheld(self, calls: Iterable[Call], now: float) -> None:
+        """Forget those of the calls that are over, and have no holder."""
+        unheld = [call for call in calls if not call.holders and call.is_over]
+        if unheld and (unused := self._blobs.free(unheld)):
+            self._table.transition(unused, FORGET, now, GONE)

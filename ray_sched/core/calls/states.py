@@ -1,0 +1,159 @@
+"""The states of a call, and the events that lead from one to the next.
+
+The calls of a batch share one object for their state, so nobody may change a state. Times are seconds of the
+node's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Final, NamedTuple
+
+from ray_sched.core.placement.executor import Address
+from ray_sched.wire.calls_pb2 import Cancellation, Outcome
+
+QUEUED, SENT, HELD, DONE, FORGOTTEN = "queued", "sent", "held", "done", "forgotten"
+"""The phases: how clients, reports and the journal name groups of states."""
+
+Candidates = tuple[int, int]
+"""How many executors were available for a function, and how many overloaded, as `ExecutorPool.sizes`."""
+
+
+@dataclass(slots=True)
+class Queued:
+    """The call waits for an executor with room. Only these calls make a cluster grow."""
+
+    phase: ClassVar[str] = QUEUED
+
+
+@dataclass(slots=True)
+class Sent:
+    """The call is on its way to one of our executors, or there."""
+
+    phase: ClassVar[str] = SENT
+    executor: Address
+    session: int
+    candidates: tuple[Candidates]
+
+    @property
+    def executors(self) -> tuple[Address]:
+        """As in `HandedOver`."""
+        return (self.executor,)
+
+
+@dataclass(slots=True)
+class HandedOver:
+    """The call is with original executors, which do not report its end. There is one for each function."""
+
+    phase: ClassVar[str] = SENT
+    executors: tuple[Address, ...]
+    candidates: tuple[Candidates, ...]
+
+
+@dataclass(slots=True)
+class Held:
+    """The call waits for something other than an executor. Each reason is a subclass."""
+
+    phase: ClassVar[str] = HELD
+
+
+@dataclass(slots=True)
+class Paused(Held):
+    """The call waits for its next attempt, or a job for its first."""
+
+    until: float
+    error: str | None = None
+    """Of the attempt that has just failed."""
+
+
+@dataclass(slots=True)
+class NeedsArguments(Held):
+    """The call waits until its client sends arguments that need no files."""
+
+    until: float
+
+
+@dataclass(slots=True)
+class NeedsInputs(Held):
+    """The call waits for the results of other calls: see `inputs.py`."""
+
+
+@dataclass(slots=True)
+class NeedsRules(Held):
+    """The call waits for its lock and its limit: see `placement/rules.py`."""
+
+
+@dataclass(slots=True)
+class RunsSteps(Held):
+    """The functions of a DAG run as calls of their own: see `steps.py`."""
+
+    serial: int
+    dag: bytes
+
+
+@dataclass(slots=True)
+class Ended:
+    """The call has a result or an error, which somebody still needs."""
+
+    phase: ClassVar[str] = DONE
+    kind: int
+    """An `Outcome.Kind`: DONE, FAILED, CANCELLED or NOT_RUN. A step may also have MAY_RETRY or INVALID."""
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Forgotten:
+    """The call has left the table."""
+
+    phase: ClassVar[str] = FORGOTTEN
+
+
+State = Queued | Sent | HandedOver | Held | Ended | Forgotten
+IN_QUEUE: Final = Queued()
+SUCCEEDED: Final = Ended(Outcome.DONE)
+GONE: Final = Forgotten()
+
+SEND, HAND_OVER, RETURN, EXPAND, RETRY = "send", "hand over", "return", "expand", "retry"
+HOLD, RELEASE, CANCEL, STREAM, END, STORE = "hold", "release", "cancel", "stream", "end", "store"
+GIVE_UP, REMAKE, FORGET, SHELVE = "give up", "remake", "forget", "shelve"
+
+
+class Move(NamedTuple):
+    """The states in which an event may happen, and the state that follows."""
+
+    before: tuple[type[State], ...]
+    after: type[State]
+
+
+TRANSITIONS: Final = {
+    SEND: Move((Queued,), Sent),
+    HAND_OVER: Move((Queued,), HandedOver),
+    RETURN: Move((Sent, HandedOver), Queued),  # it has not started, or goes on as its continuation
+    EXPAND: Move((Queued,), RunsSteps),
+    RETRY: Move((Sent, Held), Paused),  # an attempt has failed
+    HOLD: Move((Queued, Sent, Held), Held),
+    RELEASE: Move((Held,), Queued),
+    CANCEL: Move((Sent,), Sent),  # it stays there until its executor has stopped it
+    STREAM: Move((Sent,), Sent),  # its caller has got an item
+    GIVE_UP: Move((HandedOver,), HandedOver),  # an error is stored, unless there is a result
+    END: Move((Queued, Held, Sent, HandedOver), Ended),
+    STORE: Move((Ended,), Ended),  # the store has the result; with a key, or of a job, only the store
+    REMAKE: Move((Ended,), NeedsInputs),  # its large result is lost; this counts as a failed attempt
+    FORGET: Move((Ended, HandedOver), Forgotten),
+    SHELVE: Move((Paused,), Forgotten),  # a job that is not nearly due: its row is enough
+}
+MARKS: Final = (CANCEL, STREAM, GIVE_UP)
+"""Events that keep the state, and are noted in `Call.marks`. A call with a mark is not repeated."""
+
+
+@dataclass(slots=True, eq=False)
+class Transition:
+    """An entry of a call's history. The calls of a batch share it."""
+
+    event: str
+    at: float
+    state: State
+    """The state after the event."""
+    before: Transition | None
+    scope: Cancellation.Scope | None = None
+    """Only for CANCEL."""

@@ -1,0 +1,296 @@
+"""New calls: the group checks them, joins them to a call with their key, or adds them to the table."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+
+from ray_sched.config import Config
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import Call, CallerId, Header, header_of
+from ray_sched.core.calls.handed_over import HandedOverCalls
+from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.results import Results
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.states import END, FORGET, GONE, IN_QUEUE, RETURN, Ended, NeedsArguments
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.owner.admission import Admission
+from ray_sched.core.owner.attempts import Attempts
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.mode import STOPS, GroupMode
+from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.placement.original_executors import SharedArgumentError
+from ray_sched.core.placement.rules import Rules
+from ray_sched.errors import (
+    BadMessageError,
+    NoResourcesError,
+    QueueFullError,
+    RaySchedError,
+    UnknownInputError,
+)
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+Refusals = list[tuple[str, RaySchedError]]
+"""The ids of calls that were not accepted, and why."""
+
+
+class QueueLimits:
+    """How many further calls may wait. Calls count while they wait for executors, inputs, locks or limits."""
+
+    def __init__(self, config: Config, dispatcher: Dispatcher, inputs: Inputs, rules: Rules) -> None:
+        self._limits = config.scheduler
+        self._dispatcher = dispatcher
+        self._inputs = inputs
+        self._rules = rules
+
+    def fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
+        """Return for how many new calls there is room. A call that need not wait always fits."""
+        if header.depth:  # its caller blocks an executor
+            return len(arguments)
+        calls, size = self._waiting()
+        free_calls, free_bytes = self._limits.max_waiting_calls - calls, self._limits.max_waiting_bytes - size
+        if len(arguments) <= free_calls and sum(map(len, arguments)) <= free_bytes:
+            return len(arguments)
+        sizes = itertools.accumulate(map(len, arguments[: max(0, free_calls)]))
+        fitting = sum(total <= free_bytes for total in sizes)
+        if not fitting and not is_held and self._dispatcher.has_room(header, now):
+            return 1
+        return fitting
+
+    def error(self) -> QueueFullError:
+        calls, size = self._waiting()
+        return QueueFullError(
+            f"the queue is full: {calls} calls of {size} bytes wait for executors; try again later, or raise "
+            "scheduler.max_waiting_calls or scheduler.max_waiting_bytes"
+        )
+
+    def _waiting(self) -> tuple[int, int]:
+        queued, inputs, rules = self._dispatcher.waiting, self._inputs, self._rules
+        calls = queued.count + len(inputs.waiting) + len(rules.waiting)
+        return calls, queued.bytes + inputs.bytes + rules.bytes
+
+
+class Accepting:
+    def __init__(
+        self,
+        config: Config,
+        mode: GroupMode,
+        table: CallTable,
+        sessions: Sessions,
+        results: Results,
+        handed_over: HandedOverCalls,
+        pauses: Pauses,
+        inputs: Inputs,
+        rules: Rules,
+        dag_runs: DagRuns,
+        dispatcher: Dispatcher,
+        attempts: Attempts,
+        admission: Admission,
+    ) -> None:
+        self._limits = QueueLimits(config, dispatcher, inputs, rules)
+        self._mode = mode
+        self._table = table
+        self._sessions = sessions
+        self._results = results
+        self._keys = results.keys
+        self._handed_over = handed_over
+        self._pauses = pauses
+        self._inputs = inputs
+        self._rules = rules
+        self._dag_runs = dag_runs
+        self._dispatcher = dispatcher
+        self._attempts = attempts
+        self._admission = admission
+
+    def submit(
+        self,
+        header: Header,
+        ids: list[str],
+        arguments: list[bytes],
+        now: float,
+        turn: CallerId,
+        inputs: Sequence[Sequence[str]],
+    ) -> Refusals:
+        """As `CallOwner.submit`."""
+        known = self._table.calls
+        try:
+            self._check(header, now)
+        except RaySchedError as error:
+            return [(id, error) for id in ids if id not in known]
+        if not header.key and not inputs and known.keys().isdisjoint(ids):
+            return self._submit_batch(header, ids, arguments, now, turn)
+        refusals: Refusals = []
+        for id, own, needed in zip(ids, arguments, inputs or [()] * len(ids), strict=True):
+            if id not in known:
+                refusals += self._submit_one(header, id, own, tuple(needed), now, turn)
+        return refusals
+
+    def _submit_one(
+        self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
+    ) -> Refusals:
+        try:
+            if inputs:
+                self._submit_with_inputs(header, id, arguments, inputs, now, turn)
+            elif not (header.key and self._join(header, id, arguments, now)):
+                return self._submit_batch(header, [id], [arguments], now, turn)
+        except RaySchedError as error:
+            return [(id, error)]
+        return []
+
+    def _submit_batch(
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId
+    ) -> Refusals:
+        if self._mode.is_draining and not (header.is_job or header.depth):
+            return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
+        fitting = self._fitting(header, arguments, now, is_held=False)
+        refusals: Refusals = []
+        if fitting < len(ids):
+            refusals += zip(ids[fitting:], itertools.repeat(self._limits.error()))
+            ids, arguments = ids[:fitting], arguments[:fitting]
+        if ids:
+            calls = self._table.add(header, ids, arguments, now, turn)
+            if header.key:
+                self._keys.add(calls[0], now)
+            refusals += self._admit(header, calls, now)
+        return refusals
+
+    def _submit_with_inputs(
+        self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
+    ) -> None:
+        """Raises the reason for a refusal."""
+        self._check_inputs(header, inputs)
+        is_held = not all(self._table.calls[name].is_over for name in inputs)
+        if not self._fitting(header, [arguments], now, is_held=is_held):
+            raise self._limits.error()
+        [call] = self._table.add(header, [id], [arguments], now, turn)
+        self._table.set_inputs([call], [inputs], now)
+        if header.is_delayed:
+            self._inputs.take(call)
+            self._pauses.pause(call, self.due_at(header, now), now)
+        else:
+            self._admission.admit(call, now)
+
+    # --- check ---
+
+    def _check(self, header: Header, now: float) -> None:
+        """Raises RaySchedError."""
+        self._dispatcher.check(header, now)
+        if header.limit:
+            self._rules.limit_named(header.limit)
+        if header.is_ruled and header.is_continued:
+            raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
+
+    def _check_inputs(self, header: Header, inputs: tuple[str, ...]) -> None:
+        if header.key or header.is_continued or len({*inputs}) < len(inputs):
+            raise BadMessageError("inputs have to differ, and allow neither a key nor a continuation")
+        for name in inputs:
+            found = self._table.calls.get(name)
+            if found is None or found.header.is_step:
+                raise UnknownInputError(f"the scheduler does not have the call {name[:100]!r}")
+
+    def _fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
+        if header.is_delayed and self.due_at(header, now) - now > self._pauses.longest_timer_s:
+            return len(arguments)  # such jobs need no memory yet
+        return self._limits.fitting(header, arguments, now, is_held=is_held)
+
+    def due_at(self, header: Header, accepted_at: float) -> float:
+        """Return when a call may have its first attempt."""
+        options = header.options
+        return max(accepted_at + options.delay_s, options.at_unix_s - self._sessions.unix_offset_s)
+
+    # --- join ---
+
+    def _join(self, header: Header, id: str, arguments: bytes, now: float) -> bool:
+        """Return whether another call has the key. Its result is that of this call, too."""
+        holder = self._keys.holder(header)
+        if holder is None or header.fields.repetition > holder.header.fields.repetition:
+            return False
+        if header.is_job and not holder.header.is_job and not holder.is_over:
+            self._make_job(holder, header, arguments, now)
+        if header.reply_to:
+            self._results.watch(holder, (header.caller, header.reply_to), id, now)
+        return True
+
+    def _make_job(self, call: Call, job: Header, arguments: bytes, now: float) -> None:
+        """A job has the key of an open call, which has to last as long as the job would.
+
+        If the call's arguments are in files of its program, it gets the job's, which are equal.
+        """
+        fields = pb.CallHeader.FromString(call.header.raw)
+        fields.options.detached = True
+        if fields.has_files:
+            fields.name, fields.function = job.name, job.fields.function
+            _drop_files(fields)
+        else:
+            arguments = call.arguments
+        self._admission.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
+
+    # --- admit ---
+
+    def _admit(self, header: Header, calls: list[Call], now: float) -> Refusals:
+        if header.is_delayed or not self._mode.may_start(header):
+            for call in calls:
+                self._pauses.pause(call, self.due_at(header, now), now)
+        elif header.is_ruled:
+            for call in calls:
+                self._admission.admit(call, now)
+        elif header.is_dag:
+            return [refusal for call in calls for refusal in self._place([call], now)]
+        else:
+            return self._place(calls, now)
+        return []
+
+    def _place(self, calls: list[Call], now: float) -> Refusals:
+        """Put new calls into their queue. If they cannot run, they leave the table again."""
+        try:
+            self._dispatcher.place(calls, now, is_new=True)
+        except SharedArgumentError:
+            self._attempts.ask_for_arguments(calls[0], now)
+        except RaySchedError as error:
+            self._table.transition(calls, END, now, Ended(pb.Outcome.NOT_RUN, str(error)))
+            self._table.transition(calls, FORGET, now, GONE)
+            self._keys.remove(calls[0], now)
+            return [(call.id, error) for call in calls]
+        return []
+
+    # --- further parts of accepted calls ---
+
+    def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
+        """Give an open call arguments that need no files. Raises BadMessageError."""
+        call = self._table.calls.get(id)
+        if call is None or not call.header.fields.has_files or not call.arguments:
+            return
+        if any(value.shared for each in call.header.parse_arguments(arguments) for value in each.values):
+            raise BadMessageError("arguments in files cannot replace others")
+        fields = pb.CallHeader.FromString(call.header.raw)
+        _drop_files(fields)
+        if call.queue is not None:
+            self._dispatcher.waiting.bytes += len(arguments) - len(call.arguments)
+        self._table.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
+        if (run := self._dag_runs.of_call(call)) is not None:
+            run.read_arguments()
+        for each in self._dag_runs.steps_of(call) or [call]:
+            if isinstance(each.state, NeedsArguments):
+                self._admission.resume(each, now)
+
+    def continue_dag(self, continuation: cb.Continuation, new_id: Callable[[], str], now: float) -> None:
+        """As `CallOwner.continue_dag`."""
+        call, id = self._table.calls.get(continuation.id), continuation.id
+        result, plan = parse(cb.Value, continuation.result), self._dispatcher.plans.get(continuation.name)
+        if call is not None and self._handed_over.take_back(call):
+            header, arguments = original_messages.continued(call.header, continuation, result, plan)
+            self._table.rewrite(call, header, arguments, now)
+            self._table.transition([call], RETURN, now, IN_QUEUE)
+        else:
+            if call is not None:  # each sink of a DAG continues it
+                continuation.call.output_key, id = continuation.call.output_key or id, new_id()
+            header, arguments = original_messages.continued(None, continuation, result, plan)
+            [call] = self._table.add(header, [id], [arguments], now)
+        self._admission.place(call, now, again=False, has_begun=True)
+
+
+def _drop_files(fields: pb.CallHeader) -> None:
+    fields.has_files, fields.has_replaced_files, fields.origin = False, True, ""

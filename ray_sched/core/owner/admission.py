@@ -1,0 +1,158 @@
+"""The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.inputs import InputError, Inputs
+from ray_sched.core.calls.states import (
+    HOLD,
+    IN_QUEUE,
+    RELEASE,
+    Ended,
+    Forgotten,
+    Held,
+    NeedsInputs,
+    NeedsRules,
+    Paused,
+    Queued,
+)
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.owner.attempts import NOT_SHARED, Attempts
+from ray_sched.core.owner.cancelling import Cancellations
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.mode import GroupMode
+from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.placement.rules import Rules
+from ray_sched.core.slices import SLICE
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.serialization.values import failure
+from ray_sched.wire.calls_pb2 import Outcome
+
+
+class Admission:
+    def __init__(
+        self,
+        config: Config,
+        mode: GroupMode,
+        table: CallTable,
+        pauses: Pauses,
+        inputs: Inputs,
+        rules: Rules,
+        dag_runs: DagRuns,
+        dispatcher: Dispatcher,
+        attempts: Attempts,
+        cancellations: Cancellations,
+    ) -> None:
+        self._max_message_bytes = config.scheduler.max_message_bytes
+        self._mode = mode
+        self._table = table
+        self._pauses = pauses
+        self._inputs = inputs
+        self._rules = rules
+        self._dag_runs = dag_runs
+        self._dispatcher = dispatcher
+        self._attempts = attempts
+        self._cancellations = cancellations
+
+    def admit(self, call: Call, now: float, *, first: bool = False) -> None:
+        """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
+        try:
+            self._rules.join(call, self._inputs_of, now)
+            if not self._has_inputs(call, now):
+                return
+            self._inputs.forget(call)
+            if call.header.is_ruled:
+                self._wait_for_rules(call, now)
+                return
+        except RaySchedError as error:
+            self._attempts.on_unsendable(call, error, now)
+            return
+        if isinstance(call.state, Held):
+            self._table.transition([call], RELEASE, now, IN_QUEUE)
+        self.place(call, now, first=first)
+
+    def resume(self, call: Call, now: float) -> None:
+        """Admit a call after a pause. Only a job that is due for the first time goes behind the others."""
+        self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
+
+    def place(
+        self, call: Call, now: float, *, first: bool = False, again: bool = True, has_begun: bool = False
+    ) -> None:
+        """Put a `Queued` call into its queue, as `Dispatcher.place` does.
+
+        A call that `has_begun` goes on although the group stops.
+        """
+        if not has_begun and not self._mode.may_start(call.header):
+            self._cancellations.turn_away(call, now)
+            return
+        try:
+            self._dispatcher.place([call], now, first=first, again=again)
+        except RaySchedError as error:
+            self._attempts.on_unsendable(call, error, now)
+
+    def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
+        """Give an open call a header that may belong in another queue."""
+        was_in_queue = call.queue is not None
+        self._dispatcher.waiting.remove(call, for_good=True)
+        self._table.rewrite(call, header, arguments, now)
+        if was_in_queue:
+            self.place(call, now)
+
+    def _inputs_of(self, call: Call) -> Sequence[Call]:
+        return self._inputs.take(call) if call.inputs else ()
+
+    def _has_inputs(self, call: Call, now: float) -> bool:
+        """If not, the call is held or has ended. Raises BadMessageError."""
+        whole = self._dag_runs.whole(call)
+        if not whole.inputs or isinstance(whole.state, (Ended, Forgotten)):
+            return True
+        verdict = self._inputs.check(call, whole, now)
+        if isinstance(verdict, InputError):
+            self._attempts.fail(call, Outcome.FAILED, verdict.text, verdict.value, now)
+            return False
+        size = len(whole.arguments) + call.input_bytes
+        if verdict and size > self._max_message_bytes:
+            hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
+            raise BadMessageError(f"its arguments and inputs have {size} bytes: {hint}")
+        return verdict
+
+    def _wait_for_rules(self, call: Call, now: float) -> None:
+        """Raises NoSuchLimitError."""
+        if call.header.limit:
+            self._rules.limit_named(call.header.limit)
+        if not isinstance(call.state, NeedsRules):
+            self._table.transition([call], HOLD, now, NeedsRules())
+        self._rules.hold(call)
+
+    # --- held calls that can go on ---
+
+    @property
+    def due_at(self) -> float:
+        """When `release_due` has something to do."""
+        return -math.inf if self._inputs.is_due else min(self._pauses.due_at, self._rules.due_at)
+
+    def release_due(self, now: float) -> None:
+        """Go on with a slice of the held calls that have what they wait for."""
+        for call in self._inputs.take_due(SLICE):
+            if isinstance(call.state, NeedsInputs):
+                self.admit(call, now)
+        for call in self._pauses.take_due(now, SLICE):
+            self._on_time(call, now)
+        for call in self._rules.grant(now):
+            self._table.transition([call], RELEASE, now, IN_QUEUE)
+            self.place(call, now)
+        for call, depth in self._rules.take_too_shallow():
+            if isinstance(call.state, (Queued, Held)) and call.header.depth < depth:
+                self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+
+    def _on_time(self, call: Call, now: float) -> None:
+        if isinstance(call.state, Paused):
+            self.resume(call, now)
+        else:
+            reason = f"{NOT_SHARED}, and its program has not sent them again"
+            self._attempts.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)

@@ -1,0 +1,225 @@
+"""The attempts at a call: how one ends, and whether another one follows.
+
+| an attempt ends because | the call |
+| --- | --- |
+| the function returns | ends with its result |
+| the function raises an error of `retry_on`, or reaches its time limit | is repeated, `retries` times |
+| its executor is gone | is repeated, `retries` times |
+| memory has run out: it would end the next executor, too | fails |
+| it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
+
+A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
+all of its functions. The pauses between attempts grow from 0.1 s to 10 s, those of a job to an hour, and each
+varies by up to a half.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import Call, Result
+from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.results import Results
+from ray_sched.core.calls.states import (
+    CANCEL,
+    END,
+    HOLD,
+    IN_QUEUE,
+    RELEASE,
+    RETRY,
+    RETURN,
+    SUCCEEDED,
+    Ended,
+    NeedsArguments,
+    Paused,
+    Sent,
+)
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.executing.run_log import CANCELLED
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.mode import GroupMode
+from ray_sched.core.owner.notices import Notices, StepEnded, ToPlace
+from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.placement.original_executors import SharedArgumentError
+from ray_sched.core.policies import Rng
+from ray_sched.errors import NoResourcesError, RaySchedError
+from ray_sched.serialization.values import failure
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.calls_pb2 import Outcome
+from ray_sched.wire.codec import code_of, parse
+
+FIRST_PAUSE_S: Final = 0.1
+LONGEST_PAUSE_S: Final = 10.0
+LONGEST_JOB_PAUSE_S: Final = 3600.0
+NO_EXECUTOR_PAUSE_S: Final = 5.0
+"""A durable job that finds no executor tries again after this time."""
+ARGUMENTS_S: Final = 600.0
+"""Time that a client has to send arguments again. It may be busy, or have ended."""
+IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
+NOT_SHARED: Final = "has arguments in shared memory that its executor cannot read"
+
+
+def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
+    """Return the pause after so many failed attempts."""
+    return _pause_s(failures, longest_s, rng.random())
+
+
+def longest_job_pause_s(failures: int) -> float:
+    return _pause_s(failures, LONGEST_JOB_PAUSE_S, 1.0)
+
+
+def _pause_s(failures: int, longest_s: float, chance: float) -> float:
+    usual_s = min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), longest_s)
+    return min(usual_s * (0.5 + chance), LONGEST_JOB_PAUSE_S)
+
+
+class Attempts:
+    """The calls that these methods get are in no queue, and in no executor's session."""
+
+    def __init__(
+        self,
+        mode: GroupMode,
+        table: CallTable,
+        results: Results,
+        inputs: Inputs,
+        pauses: Pauses,
+        dag_runs: DagRuns,
+        plans: dict[str, Plan],
+        notices: Notices,
+        rng: Rng,
+    ) -> None:
+        self._mode = mode
+        self._table = table
+        self._results = results
+        self._inputs = inputs
+        self._pauses = pauses
+        self._dag_runs = dag_runs
+        self._plans = plans
+        self._notices = notices
+        self._rng = rng
+
+    # --- the call ends ---
+
+    def succeed(self, calls: list[Call], results: Sequence[Result], now: float) -> None:
+        """End calls with one header, whose results are neither large nor kept."""
+        header = calls[0].header
+        if header.is_step or header.is_continued:
+            for call, result in zip(calls, results, strict=True):
+                self.end(call, SUCCEEDED, result, now)
+        else:
+            self._table.transition(calls, END, now, SUCCEEDED, results=results)
+            self._deliver(calls, now)
+
+    def end(self, call: Call, state: Ended, result: Result, now: float) -> None:
+        """End a call, unless it has succeeded and goes on as its continuation."""
+        header = call.header
+        if state.kind == Outcome.DONE and header.is_continued and not header.is_step:
+            self._continue(call, result.answer, now)
+            return
+        self._table.transition([call], END, now, state, results=[result])
+        if header.is_step:
+            self._inputs.on_over([call], now)
+            self._notices.append(StepEnded(call))
+            return
+        if answer_forms.is_blob(result.answer):
+            self._results.add_blob(call, self._inputs.of.get(call, ()), now)
+        self._deliver([call], now)
+
+    def _deliver(self, calls: list[Call], now: float) -> None:
+        if self._inputs.is_used:
+            self._inputs.on_over(calls, now)
+        self._results.deliver(calls, now)
+
+    def end_as_cancelled(self, call: Call, now: float, *, has_begun: bool = False) -> None:
+        reason = f"{CANCELLED} while it ran" if has_begun else f"{CANCELLED} before it started"
+        answer = failure(reason, cause=cb.RemoteError.CANCELLED)
+        self.end(call, Ended(Outcome.CANCELLED, reason), Result(answer), now)
+
+    def _continue(self, call: Call, answer: bytes, now: float) -> None:
+        """Let a call go on as the DAG of its continuation."""
+        continuation = call.header.fields.continuation
+        plan = self._plans.get(continuation.name)
+        self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)
+        try:
+            header, arguments = original_messages.continued(
+                call.header, continuation, parse(cb.Value, answer), plan
+            )
+        except RaySchedError as error:
+            self.on_unsendable(call, error, now)
+            return
+        self._table.rewrite(call, header, arguments, now)
+        if self.is_unwanted(call):
+            self.end_as_cancelled(call, now)
+        else:
+            self._notices.append(ToPlace(call, first=True, has_begun=True))
+
+    # --- an attempt has failed ---
+
+    def fail(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
+        """Repeat a call if `kind` and its options allow that, or end it with the error.
+
+        A step is not repeated by itself: its DAG is.
+        """
+        header = call.header
+        if kind == Outcome.MAY_RETRY and not header.is_step:
+            if _has_attempts_left(call):
+                self._retry(call, error, now)
+                return
+            kind = Outcome.FAILED
+        if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
+            answer += IS_FINAL
+        is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
+        self.end(call, Ended(kind, error), Result(answer, is_kept=is_long), now)
+
+    def _retry(self, call: Call, error: str, now: float) -> None:
+        longest_s = LONGEST_JOB_PAUSE_S if call.header.is_job else LONGEST_PAUSE_S
+        until = now + pause_s(call.failures + 1, self._rng, longest_s)
+        self._pauses.hold(call, RETRY, Paused(until, error), now)
+
+    # --- the call has not started, so no attempt counts ---
+
+    def give_back(self, call: Call, now: float) -> None:
+        """Let a call wait again that its executor has not started."""
+        self._table.transition([call], RETURN, now, IN_QUEUE)
+        if self.is_unwanted(call):
+            self.end_as_cancelled(call, now)
+        else:
+            self._notices.append(ToPlace(call, first=True))
+
+    def is_unwanted(self, call: Call) -> bool:
+        """Return whether a call was cancelled, or is a step of a DAG that has failed."""
+        return CANCEL in call.marks or (call.header.is_step and self._dag_runs.of_step(call).has_failed)
+
+    def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None:
+        """End a call that cannot be sent, unless waiting may help."""
+        mode = self._mode
+        may_wait = call.header.options.detached and mode.is_durable and not mode.is_draining
+        if isinstance(error, SharedArgumentError):
+            self.ask_for_arguments(call, now)
+        elif type(error) is NoResourcesError and may_wait:
+            self._pauses.pause(call, now + NO_EXECUTOR_PAUSE_S, now)
+        else:
+            self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
+
+    def ask_for_arguments(self, call: Call, now: float) -> None:
+        """A call's executor cannot read the files with its arguments."""
+        whole = self._dag_runs.whole(call)
+        header = whole.header
+        if isinstance(call.state, Sent) and header.fields.has_replaced_files:  # it was sent before they came
+            self.give_back(call, now)
+        elif header.caller and not whole.has_ended:
+            self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
+            recipient = header.caller, header.reply_to
+            self._results.callers.answer(recipient, [whole.id], [answer_forms.RESEND], now)
+        else:  # a client of 0.2 makes a new call
+            answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
+            self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)
+
+
+def _has_attempts_left(call: Call) -> bool:
+    return not call.marks and call.failures + call.header.fields.repetition < call.header.retries

@@ -1,0 +1,267 @@
+"""The Ingress owns each call from its acceptance until nobody needs its result. This is the way in.
+
+Events come in as methods. They change the table, and add to `effects`. The caller writes `table.records` to
+the journal as one record, and only then carries out the effects and sends its replies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+from ray_sched.config import Config
+from ray_sched.core.calls.blobs import Blobs
+from ray_sched.core.calls.call import Call, CallerId, Header
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.handed_over import HandedOverCalls
+from ray_sched.core.calls.holds import Holds
+from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.results import Results
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.states import Queued
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.owner.accepting import Accepting, Refusals
+from ray_sched.core.owner.admission import Admission
+from ray_sched.core.owner.attempts import Attempts
+from ray_sched.core.owner.cancelling import Cancellations
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.mode import GroupMode
+from ray_sched.core.owner.notices import Notices, StepEnded, ToPlace, Unsendable
+from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.owner.reports import RunReports
+from ray_sched.core.owner.restoring import Restoring
+from ray_sched.core.owner.steps import StepEnds
+from ray_sched.core.owner.stopping import Stopping
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.rules import Rules, Start
+from ray_sched.core.policies import Policy, Rng
+from ray_sched.core.slices import Work, finish
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+
+
+class CallOwner:
+    """Connects the parts of this folder, and passes their notices on.
+
+    `nonce` is a random number of 63 bits for each process. `unix_offset_s` is the Unix time minus the
+    monotonic time, in which all other times are. `shelved_s` is given if a `Ledger` follows the table: it
+    takes over the jobs that pause for longer.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        executors: ExecutorTable,
+        policy: Policy,
+        rng: Rng,
+        nonce: int,
+        unix_offset_s: float,
+        shelved_s: float = math.inf,
+    ) -> None:
+        has_ledger = shelved_s < math.inf
+        self._rng = rng
+        self._nonce = nonce
+        self._notices: Notices = deque()
+        notices = self._notices
+        self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
+        self.effects = effects = Effects()
+        self.rules = rules = Rules()
+        self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
+        self.sessions = sessions = Sessions(config, effects, unix_offset_s)
+        self.blobs = blobs = Blobs(table, effects, config.scheduler.executor_timeout_s)
+        self.holds = holds = Holds(table, blobs)
+        self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
+        self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
+        self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
+        self.pauses = pauses = Pauses(table, shelved_s)
+        self.dag_runs = dag_runs = DagRuns(table, rules, notices, nonce >> 32)
+        self.dispatcher = dispatcher = Dispatcher(
+            config, table, executors, sessions, handed_over, inputs, rules, dag_runs, notices, effects,
+            policy, rng,
+        )  # fmt: skip
+        plans, waiting = dispatcher.plans, dispatcher.waiting
+        self.attempts = attempts = Attempts(
+            mode, table, results, inputs, pauses, dag_runs, plans, notices, rng
+        )
+        self._cancellations = cancellations = Cancellations(
+            table, waiting, sessions, results.keys, pauses, dag_runs, attempts
+        )
+        self._admission = admission = Admission(
+            config, mode, table, pauses, inputs, rules, dag_runs, dispatcher, attempts, cancellations
+        )
+        self._step_ends = StepEnds(dag_runs, attempts, cancellations, results)
+        self._accepting = Accepting(
+            config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
+            attempts, admission,
+        )  # fmt: skip
+        self._reports = RunReports(
+            table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts
+        )
+        self._stopping = Stopping(mode, table, waiting, sessions, dag_runs, cancellations)
+        self._restoring = Restoring(
+            table, sessions, handed_over, results, blobs, inputs, pauses, dag_runs, admission
+        )
+        self.counts = self._reports.counts
+
+    def _pass_on(self, now: float) -> None:
+        """Give each notice to its part. Every method that may cause one ends with this."""
+        while self._notices:
+            match self._notices.popleft():
+                case StepEnded(step):
+                    self._step_ends.on_ended(step, now)
+                case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
+                    self._admission.place(call, now, first=first, has_begun=has_begun)
+                case Unsendable(call, error) if isinstance(call.state, Queued):
+                    self.attempts.on_unsendable(call, error, now)
+
+    def _passing_on(self, work: Work[None], now: float) -> Work[None]:
+        for cost in work:
+            self._pass_on(now)
+            yield cost
+
+    def find(self, name: str) -> Call | None:
+        """Return the call with this id, or the latest one with this key. `Ledger.find` reads rows, too."""
+        return self.table.calls.get(name) or self.results.keys.latest.get(name)
+
+    def new_id(self) -> str:
+        """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
+        random numbers repeat after a restart."""
+        digits = (self._rng.getrandbits(128) ^ (self._nonce << 64)).to_bytes(16, "big").hex()
+        return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:]}"
+
+    # --- from clients ---
+
+    def submit(
+        self,
+        header: Header,
+        ids: list[str],
+        arguments: list[bytes],
+        now: float,
+        turn: CallerId = b"",
+        inputs: Sequence[Sequence[str]] = (),
+    ) -> Refusals:
+        """Accept calls with different ids, and send those for which there is room.
+
+        Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
+        the calls whose results it needs.
+        """
+        refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
+        self._pass_on(now)
+        if not inputs:  # later calls of this message may need them, and decide where they should run
+            self.send_waiting(now)
+        return refusals
+
+    def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
+        """Give an open call arguments that need no files. Raises BadMessageError."""
+        self._accepting.replace_arguments(id, arguments, now)
+        self._pass_on(now)
+
+    def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
+        """Cancel a call by its id or key. Returns whether it was waiting."""
+        call = self.find(name)
+        if call is None or call.header.is_step:
+            return False
+        was_waiting = self._cancellations.cancel(call, scope, now)
+        self._pass_on(now)
+        return was_waiting
+
+    def credit(self, id: str, read: int, now: float) -> None:
+        """The caller of a generator has read so many items."""
+        if (call := self.table.calls.get(id)) is None:
+            return
+        self.table.drop_items(call, read, now)
+        if (session := self.sessions.of(call)) is not None:
+            self.sessions.send_credit(session, call.run, read)
+
+    # --- from executors ---
+
+    def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
+        """Take in a status of one of our executors, after `ExecutorTable` has."""
+        self._reports.on_status(address, status, now)
+        self._pass_on(now)
+
+    def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
+        """An executor of the original protocol has ended a DAG that has a continuation.
+
+        Raises BadMessageError.
+        """
+        self._accepting.continue_dag(continuation, self.new_id, now)
+        self._pass_on(now)
+
+    # --- from the ledger of jobs ---
+
+    def admit(self, call: Call, now: float) -> None:
+        """As `Admission.admit`."""
+        self._admission.admit(call, now)
+        self._pass_on(now)
+
+    def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
+        """As `Cancellations.interrupt`."""
+        self._cancellations.interrupt(call, kind, error, answer, now)
+        self._pass_on(now)
+
+    def take_back(self, call: Call, until: float, now: float) -> None:
+        """As `Cancellations.take_back`."""
+        self._cancellations.take_back(call, until, now)
+        self._pass_on(now)
+
+    # --- time ---
+
+    def due_at(self) -> float:
+        """Return when `release_due` has something to do."""
+        return self._admission.due_at
+
+    def release_due(self, now: float) -> None:
+        """As `Admission.release_due`."""
+        if self._admission.due_at <= now:
+            self._admission.release_due(now)
+            self._pass_on(now)
+
+    def send_waiting(self, now: float) -> bool:
+        """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
+        if self.mode.is_turning_away:
+            return False
+        has_more = self.dispatcher.send_waiting(now) or bool(self._notices)
+        self._pass_on(now)
+        return has_more
+
+    def tick(self, now: float) -> None:
+        """Do what is due at each heartbeat."""
+        self._reports.tick(now)
+        self._pass_on(now)
+        for call, error in self.dispatcher.take_expired(now):
+            self.attempts.on_unsendable(call, error, now)
+            self._pass_on(now)
+        self.results.expire(now)
+
+    # --- the start and the end ---
+
+    def restore(self, now: float) -> Work[None]:
+        """Go on with the calls that `table` has from an earlier process, once the DAGs are known.
+
+        No event of calls may happen before the end of this work.
+        """
+        return self._passing_on(self._restoring.restore(now), now)
+
+    def restore_rules(self, starts: Iterable[Start], now: float) -> None:
+        """The last step of a restart, when the table has all open calls."""
+        calls, due_at = self.table.calls.values(), self._accepting.due_at
+        self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
+
+    def begin_drain(self, now: float) -> Work[None]:
+        """Start no further calls, except for those that running ones need."""
+        return self._passing_on(self._stopping.begin_drain(now), now)
+
+    def drain(self, now: float) -> int:
+        """As `begin_drain`, unless that was called. Returns how many calls still run."""
+        finish(self.begin_drain(now))
+        return self._stopping.running()
+
+    def stop(self, now: float) -> None:
+        """As `Stopping.end_calls`."""
+        self.drain(now)
+        finish(self._passing_on(self._stopping.end_calls(now), now))

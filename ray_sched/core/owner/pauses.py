@@ -1,0 +1,56 @@
+"""The calls that wait for a time."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections.abc import Iterator
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.states import HOLD, NeedsArguments, Paused
+from ray_sched.core.calls.table import CallTable
+
+
+class Pauses:
+    """A job with a pause above `longest_timer_s` gets no timer: the `Ledger` lets it go on."""
+
+    def __init__(self, table: CallTable, longest_timer_s: float) -> None:
+        self.longest_timer_s = longest_timer_s
+        self.timers: list[tuple[float, int, Call, Paused | NeedsArguments]] = []
+        """A heap. An entry counts while its call is in that state."""
+        self._table = table
+        self._serials = itertools.count()
+
+    @property
+    def due_at(self) -> float:
+        return self.timers[0][0] if self.timers else math.inf
+
+    def hold(self, call: Call, event: str, state: Paused | NeedsArguments, now: float) -> None:
+        """Let a call that is in no queue wait until the time in `state`."""
+        self._table.transition([call], event, now, state)
+        if not self.is_far(call):
+            heapq.heappush(self.timers, (state.until, next(self._serials), call, state))
+
+    def pause(self, call: Call, until: float, now: float) -> None:
+        """Let a call that is in no queue wait for a time. No attempt counts."""
+        error = call.state.error if isinstance(call.state, Paused) else None
+        self.hold(call, HOLD, Paused(until, error), now)
+
+    def is_far(self, call: Call) -> bool:
+        """Return whether a job has a pause that is too long for a timer."""
+        if not isinstance(call.state, Paused) or not call.header.is_job:
+            return False
+        has_place_in_lock = call.header.lock and call.failures
+        if call.inputs or has_place_in_lock:  # these are only in memory
+            return False
+        return call.state.until - call.changed_at > self.longest_timer_s
+
+    def take_due(self, now: float, most: int) -> Iterator[Call]:
+        """Look at `most` timers, and yield the calls whose time has come."""
+        for _ in range(most):
+            if self.due_at > now:
+                return
+            _, _, call, state = heapq.heappop(self.timers)
+            if call.state is state:
+                yield call

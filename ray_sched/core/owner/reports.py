@@ -1,0 +1,193 @@
+"""What our executors report about their runs, and what it means if one of them is gone."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from ray_sched.core.calls.blobs import Blobs
+from ray_sched.core.calls.call import Call, Header, Result
+from ray_sched.core.calls.callers import Callers
+from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
+from ray_sched.core.calls.states import STREAM, Ended
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.owner.attempts import Attempts
+from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.rules import Rules
+from ray_sched.core.stats.call_counts import CallCounts
+from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+
+_header_of: Final = attrgetter("header")
+
+
+class RunReports:
+    def __init__(
+        self,
+        table: CallTable,
+        executors: ExecutorTable,
+        sessions: Sessions,
+        callers: Callers,
+        blobs: Blobs,
+        inputs: Inputs,
+        rules: Rules,
+        plans: dict[str, Plan],
+        dag_runs: DagRuns,
+        attempts: Attempts,
+    ) -> None:
+        self.counts = CallCounts()
+        self._table = table
+        self._executors = executors
+        self._sessions = sessions
+        self._callers = callers
+        self._blobs = blobs
+        self._inputs = inputs
+        self._rules = rules
+        self._plans = plans
+        self._dag_runs = dag_runs
+        self._attempts = attempts
+
+    # --- executors ---
+
+    def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
+        """As `CallOwner.on_status`."""
+        session, replaced, ignored = self._sessions.on_status(address, status, now)
+        self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
+        if replaced is not None:
+            self._on_gone(replaced, ENDED, now)
+        if ignored:
+            self._on_lost(ignored, ENDED, now)
+        self._follow_process(session, status, now)
+        for report in status.reports:
+            if session.reports.take(report.number, status.oldest_report):
+                self._on_report(session, report, now)
+        if status.blobs or status.kept:
+            sessions = self._sessions.by_address.values()
+            self._blobs.on_listed(address[0], status.blobs, status.kept, sessions, now)
+        if status.wants_receipt or session.reports.received < session.reports.seen:
+            self._sessions.send_heartbeat(session)
+
+    def tick(self, now: float) -> None:
+        """End the calls of executors that are gone."""
+        for session, reason in self._sessions.tick(now):
+            self._executors.died(session.address)
+            self._on_gone(session, reason, now)
+
+    def _follow_process(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        """Take in whether an executor's process is new, leaves, or ends to stop a function."""
+        if status.origin != session.origin or status.is_departing != session.is_departing:
+            session.origin, session.is_departing = status.origin, status.is_departing
+            self._blobs.on_executor(session, not session.is_departing, now)
+        if session.lingering and not status.is_ending:
+            self._on_process_ended(session, now)
+        elif status.is_ending and not session.lingering:
+            session.lingering = [self._dag_runs.whole(call) for call in session.calls.values()]
+            for call in session.lingering:
+                self._rules.linger(call)
+
+    def _on_process_ended(self, session: ExecutorSession, now: float) -> None:
+        while session.lingering:
+            self._rules.stop_lingering(session.lingering.pop(), now)
+
+    def _on_gone(self, session: ExecutorSession, reason: str, now: float) -> None:
+        self._on_process_ended(session, now)
+        self._blobs.on_executor_gone(session, now)
+        self._on_lost([*session.calls.values()], reason, now)
+
+    def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
+        error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
+        for call in calls:
+            self.counts.add(call.header.name, 0, 1)
+            self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
+
+    # --- runs ---
+
+    def _on_report(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        sent = session.calls
+        for progress in report.progress:
+            if (call := sent.get(progress.run)) is not None:
+                self._on_progress(call, progress.progress, now)
+        self._on_answers(session, report, now)
+        returned = []
+        for outcome in report.outcomes:
+            if (call := sent.pop(outcome.run, None)) is None:
+                continue
+            if outcome.kind == pb.Outcome.RETURNED:
+                returned.append(call)
+            else:
+                self._on_outcome(call, outcome, now)
+        if report.missed:
+            returned += _take_missed(session, report)
+        for call in reversed(returned):  # each goes to the front of its queue
+            self._attempts.give_back(call, now)
+
+    def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        """End the runs that have succeeded with nothing but an answer. Most runs do."""
+        results = {
+            call: Result(answer)
+            for run, answer in zip(report.runs, report.values, strict=False)
+            if (call := session.calls.pop(run, None))
+        }
+        for header, group in groupby(results, _header_of):
+            calls = [*group]
+            self._count(header, len(calls))
+            self._attempts.succeed(calls, [results[call] for call in calls], now)
+
+    def _on_progress(self, call: Call, progress: cb.Progress, now: float) -> None:
+        header, whole = call.header, self._dag_runs.whole(call)
+        if progress.is_start:
+            self._rules.on_started(whole, now)
+            return
+        if progress.HasField("item"):
+            if STREAM not in call.marks:
+                self._table.mark(call, STREAM, now)
+            self._table.add_item(call, progress.number, progress.SerializeToString(), now)
+        if header.reply_to:
+            self._callers.progress((header.caller, header.reply_to), whole.id, progress, now)
+
+    def _on_outcome(self, call: Call, outcome: pb.Outcome, now: float) -> None:
+        kind = outcome.kind
+        if kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT):
+            self._on_not_started(call, outcome, now)
+        elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
+            self._count(call.header, 1)
+            self._attempts.end(call, Ended(kind), _result_in(outcome), now)
+        else:
+            if kind != pb.Outcome.CANCELLED:
+                self.counts.add(outcome.function or call.header.name, 0, 1)
+            self._attempts.fail(call, kind, outcome.error, outcome.value, now)
+
+    def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
+        """The executor cannot read an argument or an input."""
+        if self._attempts.is_unwanted(call):
+            self._attempts.give_back(call, now)
+        elif outcome.kind == pb.Outcome.NOT_SHARED:
+            self._attempts.ask_for_arguments(call, now)
+        elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
+            self._attempts.fail(call, pb.Outcome.FAILED, error.text, error.value, now)
+
+    def _count(self, header: Header, done: int) -> None:
+        plan = self._plans.get(header.name) if header.is_dag else None
+        for name in plan.names if plan else (header.name,):
+            self.counts.add(name, done, 0)
+
+
+def _result_in(outcome: pb.Outcome) -> Result:
+    if outcome.HasField("stored"):
+        return Result(outcome.value, True, outcome.lattice_type, outcome.stored)
+    return Result(outcome.value)
+
+
+def _take_missed(session: ExecutorSession, report: pb.Report) -> list[Call]:
+    """Take the calls out of a session whose runs never started."""
+    missed = []
+    for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
+        missed += [session.calls.pop(run) for run in [*session.calls] if first <= run <= last]
+    return missed
