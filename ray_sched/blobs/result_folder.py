@@ -1,6 +1,8 @@
 """The folder with the large results of a machine. They outlive the processes of its executors.
 
-It is in shared memory. A result for which memory is short is on the disk, and the folder has a link to it.
+It is in shared memory. If that is short, spare files and the machine's cache give way. A result that still
+has no room is on the disk, and the folder has a link to it.
+
 Executors, and programs with unread results, lock the folder. The last of them removes it.
 """
 
@@ -21,6 +23,7 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
     import fcntl
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.shared_memory import address_path
 
 ABANDONED_S: Final = 600.0
@@ -35,6 +38,7 @@ class ResultFolder:
         """Lock a folder. Raises OSError if there is none."""
         self._path = path
         self._memory_bytes = 0
+        self._cache: MachineCache | None = None
         self._users: int | None = os.open(f"{path}/{_USERS}", os.O_RDONLY | os.O_CLOEXEC)
         fcntl.flock(self._users, fcntl.LOCK_SH)
         self._pid = os.getpid()
@@ -51,7 +55,9 @@ class ResultFolder:
         return None
 
     @classmethod
-    def create(cls, ip: str, disk: Path, memory_bytes: int) -> ResultFolder:
+    def create(
+        cls, ip: str, disk: Path, memory_bytes: int, cache: MachineCache | None = None
+    ) -> ResultFolder:
         """Results go to a folder below `disk` while `memory_bytes` of shared memory are in use. Raises
         OSError."""
         if not (path := _path_of(ip)):
@@ -73,7 +79,7 @@ class ResultFolder:
         except FileExistsError:
             for each in (path, f"{path}/{_DISK}"):
                 shared_files.remove_abandoned(each)
-        folder._memory_bytes = memory_bytes
+        folder._memory_bytes, folder._cache = memory_bytes, cache
         return folder
 
     def exists(self) -> bool:
@@ -93,9 +99,7 @@ class ResultFolder:
     def add(self, name: str, size: int, write: Callable[[int], None]) -> None:
         """Let `write` fill a new file, which it gets as a descriptor. Raises OSError."""
         path = self._file(name)
-        if not (fits := self._fits(size)):
-            shared_files.free_spare()
-        if fits or self._fits(size):
+        if self._make_room(size):
             try:
                 with shared_files.new_file(path) as (file, _):
                     if os.fstat(file).st_size > 2 * size:  # it was a spare file
@@ -144,10 +148,20 @@ class ResultFolder:
             shutil.rmtree(removed)
         os.close(users)
 
-    def _fits(self, size: int) -> bool:
+    def _make_room(self, size: int) -> bool:
+        """Return whether shared memory has room for a result."""
+        if not self._missing_bytes(size):
+            return True
+        shared_files.free_spare()
+        if self._cache is not None:
+            self._cache.make_room(self._missing_bytes(size))
+        return not self._missing_bytes(size)
+
+    def _missing_bytes(self, size: int) -> int:
+        """A result has to stay within the limit, and to leave as much memory free as it takes."""
         memory = os.statvfs(self._path)
         used, free = (memory.f_blocks - memory.f_bfree) * memory.f_frsize, memory.f_bavail * memory.f_frsize
-        return used + size <= self._memory_bytes and 2 * size < free
+        return max(0, used + size - self._memory_bytes, 2 * size - free)
 
     def _file(self, name: str) -> str:
         if not name or "/" in name or name.startswith("."):

@@ -229,9 +229,8 @@ def new_file(path: str = "", *, reuses: Iterable[str] | None = None) -> Iterator
 def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
     sizes = [part.nbytes for part in parts]
     starts = _starts(sizes)
-    head = HEAD.pack(note, len(sizes)) + struct.pack(f"={len(sizes)}Q", *sizes)
     memory = _writable_memory(file, starts[-1] + sizes[-1])
-    os.pwrite(file, head, 0)
+    os.pwrite(file, _head(sizes, note), 0)
     for part, start in zip(parts, starts, strict=True):
         if memory is None:
             written = 0
@@ -241,6 +240,22 @@ def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
             memory[start : start + part.nbytes] = part
         else:
             _copy(part, memory, start)
+
+
+def joined(parts: Sequence[memoryview]) -> bytes:
+    """Return what `write_parts` would write."""
+    sizes = [part.nbytes for part in parts]
+    head = _head(sizes, 0)
+    pieces: list[bytes | memoryview] = [head]
+    end = len(head)
+    for part, start in zip(parts, _starts(sizes), strict=True):
+        pieces += [bytes(start - end), part]
+        end = start + part.nbytes
+    return b"".join(pieces)
+
+
+def _head(sizes: Sequence[int], note: int) -> bytes:
+    return HEAD.pack(note, len(sizes)) + struct.pack(f"={len(sizes)}Q", *sizes)
 
 
 def _copy(part: memoryview, memory: mmap.mmap, at: int) -> None:

@@ -176,9 +176,7 @@ class Components:
             config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
-        self.cache = ValueCache(
-            self.kvs, ip, executor.cache_bytes, max_age_s, ChangeCounters(config.kvs_host)
-        )
+        self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, ChangeCounters(config.kvs_host))
         self.library = UserLibrary(
             ip,
             tid,
@@ -190,7 +188,7 @@ class Components:
             self.receiver.take_messages,
         )
         self._home = nesting.home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.cache.piece
+            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open_variable
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
@@ -270,7 +268,6 @@ class Components:
         self.unfinished.close()
         self._guarded_path.unlink(missing_ok=True)
         self.reports.close(LINGER_MS)
-        self.cache.clear()
         self.blobs.close()
         self.kvs.close()
         if nesting.home is self._home:

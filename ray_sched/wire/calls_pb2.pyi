@@ -34,7 +34,7 @@ class CallOptions(_message.Message):
     def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "stay_bytes", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "schedule", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "step", "schedule", "request_id")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class CallHeader(_message.Message):
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
     OUTER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TAKES_KEPT_BLOBS_FIELD_NUMBER: _ClassVar[int]
     HAS_FUTURES_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_HASH_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +95,7 @@ class CallHeader(_message.Message):
     has_replaced_files: bool
     outer_locks: _containers.ScalarMap[str, str]
     stay_bytes: int
+    takes_kept_blobs: bool
     has_futures: bool
     fingerprint: str
     arguments_hash: bytes
@@ -102,7 +104,7 @@ class CallHeader(_message.Message):
     step: Step
     schedule: str
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
     __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long")
@@ -294,14 +296,28 @@ class Run(_message.Message):
     def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ...) -> None: ...
 
 class BlobOrders(_message.Message):
-    __slots__ = ("session", "remove", "keep")
+    __slots__ = ("session", "remove", "keep", "writes")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
     session: int
     remove: _containers.RepeatedScalarFieldContainer[str]
     keep: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, session: _Optional[int] = ..., remove: _Optional[_Iterable[str]] = ..., keep: _Optional[_Iterable[str]] = ...) -> None: ...
+    writes: _containers.RepeatedCompositeFieldContainer[BlobWrite]
+    def __init__(self, session: _Optional[int] = ..., remove: _Optional[_Iterable[str]] = ..., keep: _Optional[_Iterable[str]] = ..., writes: _Optional[_Iterable[_Union[BlobWrite, _Mapping]]] = ...) -> None: ...
+
+class BlobWrite(_message.Message):
+    __slots__ = ("blob", "key", "lattice_type", "ttl_s")
+    BLOB_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
+    TTL_S_FIELD_NUMBER: _ClassVar[int]
+    blob: _cloudburst_pb2.BlobRef
+    key: str
+    lattice_type: int
+    ttl_s: int
+    def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
     __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored")

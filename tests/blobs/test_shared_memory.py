@@ -18,6 +18,8 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_memory import NearMark, is_near, shared_folder
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs import change_counters
@@ -61,7 +63,7 @@ def use_full_memory() -> None:
     server = KvsServer(IP, Store(""))
     server.start()
     with KvsClient(IP, IP) as client:
-        cache = ValueCache(client, IP, 1 << 30, 0.0, ChangeCounters(IP))
+        cache = ValueCache(client, MachineCache(IP, 1 << 30), 0.0, ChangeCounters(IP))
         for content in (b"1" * 100_000, b"2" * 100_000):
             client.put_bytes("key", content)
             lattice = cache.get_many({"key": True})["key"]
@@ -101,7 +103,8 @@ def use_removed_memory() -> None:
     server.start()
     counters, mark = ChangeCounters(IP), NearMark(f"tcp://{IP}:5000")
     with KvsClient(IP, IP) as client:
-        cache = ValueCache(client, IP, 1 << 30, 0.0, counters)
+        files = MachineCache(IP, 1 << 30)
+        cache = ValueCache(client, files, 0.0, counters)
         for content in (b"1" * 100_000, b"2" * 100_000):
             client.put_bytes("key", content)
             lattice = cache.get_many({"key": True})["key"]
@@ -110,7 +113,7 @@ def use_removed_memory() -> None:
             log_out()
             assert counters.count("key") is None
             cache.keep("key", lattice, content)
-            assert cache.keys() == ["key"] and shared_folder() is not None
+            assert files.names() == ["key"] and shared_folder() is not None
             assert shared_files.read(shared_files.write(content)) == content
             mark.renew()
             assert is_near(f"tcp://{IP}:5000")
@@ -124,7 +127,7 @@ def test_the_program_hears_that_large_results_have_no_room(tmp_path: Path) -> No
         in_container("fill_both_folders", mount), capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("pass through the scheduler") == 1
+    assert done.stderr.count("go to the store") == 1
 
 
 def fill_both_folders() -> None:
@@ -134,9 +137,29 @@ def fill_both_folders() -> None:
         ingress, fields = bench.ingress, {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "prints": 30}
         runs = [ingress.run("random", size, **fields) for size in (700_000, 2_000_000, 2_000_000)]
         assert answer_forms.is_blob(ingress.outcome(runs[0]).value)
-        assert [len(ingress.result(run)) for run in runs[1:]] == [2_000_000] * 2
+        with KvsClient(IP, IP) as client:
+            for run in runs[1:]:
+                stored = client.get_bytes(answer_forms.blob_in(ingress.outcome(run).value).key)
+                assert len(shared_files.Content(bytearray(stored)).load()) == 2_000_000
         [line] = [line for run in runs for progress in ingress.progress[run] for line in progress.lines]
         assert "2.0 MB cannot stay on its machine (No space left" in line and "executor.result_dir" in line
+
+
+def test_the_cache_gives_way_to_a_result_but_not_in_vain() -> None:
+    subprocess.run(in_container("crowd_the_cache", "mount -t tmpfs tmpfs /dev/shm;"), check=True)
+
+
+def crowd_the_cache() -> None:
+    cache = MachineCache(IP, 1 << 30)
+    for used_at, name in enumerate(("old", "new")):
+        cache.add(name, bytes(1_000_000), 0)
+        os.utime(cache.path_of(name), (used_at, used_at))
+    with tempfile.TemporaryDirectory() as disk:
+        folder = ResultFolder.create(IP, Path(disk), 2_500_000, cache)
+        for name, size in (("fits", 1_000_000), ("too-large", 2_000_000)):
+            folder.add(name, size, lambda file, size=size: os.write(file, bytes(size)))
+            assert cache.names() == ["new"]
+        assert [file.name for file in Path(disk).glob("*/*")] == ["too-large"]
 
 
 def test_the_mark_of_a_process_that_has_ended_does_not_count() -> None:

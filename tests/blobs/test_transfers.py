@@ -87,7 +87,9 @@ def test_results_stay_until_the_last_user_of_their_folder_leaves(tmp_path, memor
 def test_spare_files_make_room_for_a_result(tmp_path, monkeypatch):
     name = shared_files.write(np.arange(100_000))
     shared_files.remove(name)
-    monkeypatch.setattr(ResultFolder, "_fits", lambda *_: not [*shared_files.folder().glob(f"{name}.*")])
+    monkeypatch.setattr(
+        ResultFolder, "_missing_bytes", lambda *_: len([*shared_files.folder().glob(f"{name}.*")])
+    )
     with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 0)) as folder:
         folder.add("result", 1, lambda file: os.write(file, b"x"))
         assert folder.names() == ["result"] and not [*tmp_path.iterdir()]

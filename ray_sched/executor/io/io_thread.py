@@ -85,7 +85,7 @@ class IoThread:
                     parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()
-                    parts.cache.remove_constants()
+                    parts.blobs.cache.expire()
                     remove_spare()
                 if now >= next_reload:
                     next_reload = now + constants.reload_period_s
@@ -118,7 +118,7 @@ class IoThread:
 
     def _publish_cached_keys(self) -> None:
         """Store which values are cached on this machine. Schedulers prefer it for calls that use them."""
-        keys = self._parts.cache.keys()
+        keys = self._parts.blobs.cache.names()
         if keys != self._cached_keys:
             self._cached_keys = keys
             names = shared_pb2.StringSet(keys=keys).SerializeToString()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -200,13 +199,8 @@ class ArgumentReader:
         return argument
 
     def _content(self, origin: str, name: str) -> shared_files.Content:
-        with contextlib.suppress(FileNotFoundError):
-            return shared_files.content_of(name)
         try:
-            ask = partial(self._blobs.fetcher.ask, origin)
-            sample, *unused = ask("sample", name).split()
-            copy = partial(self._blobs.copy, origin, name)
-            return self._cache.constant(sample, copy, partial(ask, "whole", name), unused)
+            return self._blobs.open_argument(origin, name)
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
@@ -18,7 +19,7 @@ from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
 from ray_sched.core.executing.run_log import RunLog
-from ray_sched.errors import ExecutionError, TimeLimitError
+from ray_sched.errors import ExecutionError, RaySchedError, TimeLimitError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
@@ -164,22 +165,35 @@ class Endings:
             parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
             if (size := shared_files.size_of(parts)) >= least:
                 owner = request.owner
-                try:
-                    blob = self._blobs.add(blob_name(owner.address, owner.session, request.number), parts)
-                    return answer_forms.of_blob(blob), blob.size
-                except OSError as error:
-                    self._warn_of_no_room(request, size, error)
+                name = blob_name(owner.address, owner.session, request.number)
+                if (blob := self._blob(request, name, parts)) is not None:
+                    return blob, size
         return pickled(partial(dumps, by_name=by_name), result), 0
 
-    def _warn_of_no_room(self, request: RunRequest, size: int, error: OSError) -> None:
+    def _blob(self, request: RunRequest, name: str, parts: Sequence[memoryview]) -> bytes | None:
+        """Write a blob, and return the answer that names it; None if it has no room anywhere."""
+        try:
+            return answer_forms.of_blob(self._blobs.add(name, parts))
+        except OSError as error:
+            size_mb = shared_files.size_of(parts) / 1e6
+            problem = f"a result of {size_mb:.1f} MB cannot stay on its machine ({error.strerror or error})"
+        try:
+            blob = self._blobs.add_to_store(name, parts)
+        except RaySchedError as error:
+            way = "pass through the scheduler, which needs several times their size in memory"
+            self._warn_of_no_room(request, f"{problem}, nor in the store ({error})", way)
+            return None
+        self._warn_of_no_room(request, problem, "go to the store, which is slower")
+        return answer_forms.of_blob(blob)
+
+    def _warn_of_no_room(self, request: RunRequest, problem: str, way: str) -> None:
         """Tell the log, and the call's program as if the function had printed it."""
         if time.monotonic() < self._warn_at:
             return
         self._warn_at = time.monotonic() + NO_ROOM_S
         text = (
-            f"a result of {size / 1e6:.1f} MB cannot stay on its machine ({error.strerror or error}). Large "
-            "results now pass through the scheduler, which needs several times their size in memory. Make "
-            "room in /dev/shm or in executor.result_dir, or drop the futures that you no longer need."
+            f"{problem}. Large results now {way}. Make room in /dev/shm or in executor.result_dir, or drop "
+            "the futures that you no longer need."
         )
         logger.warning(text, extra=fields(id=request.id))
         self._prints.write_for(request, f"WARNING: {text}\n")

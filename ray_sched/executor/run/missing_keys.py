@@ -96,7 +96,7 @@ class MissingKeys:
     def _found(self, keys: set[str]) -> set[str]:
         """Return which of the keys exist now."""
         try:
-            return {key for key, lattice in self._kvs.get_many(keys).items() if lattice is not None}
+            return {*self._kvs.existing(keys)}
         except BadMessageError:  # the request with this key gets the error when it reads it
             return keys
         except (KvsError, TimedOutError):

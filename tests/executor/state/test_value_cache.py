@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.executor.state.lattice_values import revealed
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
@@ -33,7 +34,8 @@ class Reader:
     def __init__(
         self, kvs: KvsClient, *, changes: str = IP, max_bytes: int = 1 << 30, max_age_s: float = 0
     ) -> None:
-        self.cache = ValueCache(kvs, IP, max_bytes, max_age_s, ChangeCounters(changes))
+        self.files = MachineCache(IP, max_bytes)
+        self.cache = ValueCache(kvs, self.files, max_age_s, ChangeCounters(changes))
 
     def read(self, key: str) -> tuple[Any, bool]:
         """Return the value, and whether it came from the cache's files."""
@@ -52,7 +54,7 @@ def kvs() -> Iterator[KvsClient]:
     server.start()
     with KvsClient(IP, IP, timeout_s=1.0) as client:
         yield client
-    ValueCache(client, IP, 1, 0, ChangeCounters(IP)).clear()
+    MachineCache(IP, 1).clear()
     server.stop()
     store.close()
 
@@ -68,7 +70,7 @@ def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient,
             value, _ = reader.read("key/1")
             assert value[0] == number
             value[0] = -1  # a function may change its own
-    assert one.cache.keys() == ["key/1"]
+    assert one.files.names() == ["key/1"]
 
 
 def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp() -> None:
@@ -83,7 +85,7 @@ def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp()
             assert reader.read("new")[0][0] == number
         kvs.put("old", LWW(now - 600, dumps(LARGE)))
         assert [reader.read("old")[1] for _ in range(2)] == [False, True]
-        reader.cache.clear()
+        reader.files.clear()
 
 
 def test_an_executor_that_caches_an_old_value_late_does_not_replace_the_new_one(kvs: KvsClient) -> None:
@@ -122,15 +124,15 @@ def test_the_least_recently_used_values_go_first(kvs: KvsClient) -> None:
         kvs.put_bytes(key, dumps(LARGE))
     for key in "abac":
         reader.read(key)
-    assert reader.cache.keys() == ["a", "c"]
+    assert reader.files.names() == ["a", "c"]
 
 
 def test_an_executor_that_ends_clears_the_cache_for_a_moment_only(kvs: KvsClient) -> None:
     one, ending = Reader(kvs), Reader(kvs)
     kvs.put_bytes("key", dumps(LARGE))
     one.read("key")
-    ending.cache.clear()
-    assert one.cache.keys() == []
+    ending.files.clear()
+    assert one.files.names() == []
     assert [one.read("key")[1] for _ in range(3)] == [True, False, True]  # it had mapped the file before
 
 

@@ -1,0 +1,155 @@
+"""The one cache of a machine: files in shared memory with copies of values that have another place.
+
+The executors of a machine share it. It has values of the key-value store, large variables of functions, and
+the large arguments of programs on other machines. A reader that finds no file fetches the value again.
+
+One rule makes room: the file that was used longest ago goes first. That happens when the cache is over its
+size, and when a result needs the memory. Results never give way, because they may have no other place.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+with contextlib.suppress(ImportError):  # as in `shared_files`
+    import fcntl
+
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.shared_memory import address_path, shared_folder
+
+CONSTANTS: Final = "ray_sched/constants/"
+"""Prefix of the names that have the hash of their content."""
+CONSTANT_S: Final = 10.0
+"""Most of these are needed only once, so they expire after this time without use."""
+MAX_NAME_LENGTH: Final = 250
+"""Values that need a longer file name are not cached."""
+
+
+class _File(NamedTuple):
+    used_at: float
+    size: int
+    path: str
+
+
+class MachineCache:
+    """Thread-safe. `ip` is the address of the machine's executors. With `max_bytes` of 0, nothing is
+    cached."""
+
+    def __init__(self, ip: str, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._folder = address_path("cache", ip) if max_bytes and shared_files.folder() else ""
+        self._has_constants = False
+
+    def path_of(self, name: str) -> str:
+        """Return the path of a value's file, whose time is that of its last use; "" if it cannot have one."""
+        file = quote(name, safe="")
+        if not self._folder or len(file) > MAX_NAME_LENGTH or file.startswith("."):
+            return ""
+        return f"{self._folder}/{file}"
+
+    def names(self) -> list[str]:
+        try:
+            files = os.listdir(self._folder) if self._folder else []
+        except FileNotFoundError:
+            return []
+        return sorted(unquote(file) for file in files if not file.startswith("."))
+
+    def add(self, name: str, obj: Any, note: int) -> None:
+        """Write an object, unless it is small or memory is full. For `note` see `shared_files.HEAD`."""
+        path = self.path_of(name)
+        if path and self._has_folder() and shared_files.write_to(path, obj, note):
+            self.make_room()
+
+    def constant(
+        self,
+        name: str,
+        write: Callable[[int], None],
+        ending: Callable[[], str] = str,
+        unused: Sequence[str] = (),
+    ) -> shared_files.Content:
+        """Return a file whose name has the hash of its content. If it is missing, one executor of this
+        machine calls `write` with a descriptor. Raises OSError if there is no room.
+
+        `ending` waits for the rest of the name. If no name begins like this, the file is written meanwhile.
+        It may take the place of one whose name begins with one of `unused`: used memory is written faster.
+        """
+        beginning = self.path_of(CONSTANTS + name)
+        if not beginning or not self._has_folder():
+            raise FileNotFoundError(name)
+        with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            paths = [file.path for file in os.scandir(self._folder)]
+            may_exist = any(each.startswith(beginning) for each in paths)
+            path = beginning + quote(ending(), safe="") if may_exist else beginning
+            if not os.path.exists(path) and not shared_files.take_offer(name, path):
+                spare = tuple(filter(None, [self.path_of(CONSTANTS + each) for each in unused]))
+                reuses = [each for each in paths if each.startswith(spare)]
+                with shared_files.new_file(path, reuses=reuses) as (file, _):
+                    write(file)
+            if not may_exist:
+                path = beginning + quote(ending(), safe="")
+                os.rename(beginning, path)
+            os.utime(path)
+            content = shared_files.Content(path)
+        self.make_room()
+        self._has_constants = True
+        return content
+
+    def make_room(self, wanted_bytes: int = 0) -> None:
+        """Remove files until the cache is within its size, and `wanted_bytes` were freed.
+
+        If the cache is smaller than `wanted_bytes`, its files would go in vain, so they stay.
+        """
+        files = self._files()
+        total = sum(file.size for file in files)
+        most = self._max_bytes if wanted_bytes > total else min(self._max_bytes, total - wanted_bytes)
+        for file in sorted(files):
+            if total <= most:
+                return
+            total -= file.size
+            Path(file.path).unlink(missing_ok=True)
+
+    def expire(self) -> None:
+        """Remove the constants that were not used for a while. Executors call this periodically."""
+        if not self._has_constants:
+            return
+        beginning = self.path_of(CONSTANTS)
+        constants = [file for file in self._files() if file.path.startswith(beginning)]
+        self._has_constants = bool(constants)
+        for file in constants:
+            if time.time() - file.used_at > CONSTANT_S:
+                Path(file.path).unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        """Remove all files. Objects that were read from them stay valid."""
+        if self._folder:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _files(self) -> list[_File]:
+        try:
+            entries = [*os.scandir(self._folder)]
+        except FileNotFoundError:
+            return []
+        files = []
+        for entry in entries:
+            with contextlib.suppress(FileNotFoundError):  # another executor has removed it
+                status = entry.stat()
+                if status.st_size:  # the others are locks
+                    files.append(_File(status.st_mtime, status.st_size, entry.path))
+        return files
+
+    def _has_folder(self) -> bool:
+        """Create the folder if it is missing; return False if memory is full."""
+        with contextlib.suppress(OSError):
+            if shared_folder() is not None:
+                Path(self._folder).mkdir(0o700, exist_ok=True)
+                return True
+        return False
