@@ -20,8 +20,8 @@ from ray_sched.client.future import Future
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
-from ray_sched.client.transport.connection import Connection
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
@@ -29,7 +29,6 @@ from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import NotRunningError
-from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import check_name
 
@@ -89,18 +88,17 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
 
     def __init__(
         self,
-        connection: Connection,
-        kvs: KvsClient,
+        contact: Contact,
         *,
         timeout_s: float,
-        is_original: bool = False,
+        shows_prints: bool = False,
         reopen: Callable[[str, float], Client] | None = None,
+        is_shared: bool = False,
     ) -> None:
-        """`is_original`: the scheduler is the original Cloudburst's. `reopen` unpickles the client, from the
-        host and `timeout_s`."""
-        super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
+        """`reopen` unpickles the client, from the host and `timeout_s`."""
+        super().__init__(contact, timeout_s=timeout_s, shows_prints=shows_prints)
         self._reopen = reopen
-        self.is_shared = False
+        self.is_shared = is_shared
         """Whether the functions of an executor share this client, so that none of them may close it."""
         self._latest_functions = LatestFunctions(self._unnamed)
         """For `submit` and `map`."""
@@ -109,9 +107,17 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         self._maps: list[MappedCalls] = []
         """Those that have calls to make."""
         self._maps_lock = threading.Lock()
-        self.calls.before_exit = self._before_exit
         self.group: OwnGroup | None = None
         """The group that `ray_sched.start` has started for this client."""
+
+    @property
+    def connect_again(self) -> Callable[[], Client] | None:
+        """Not for users: returns another client that connects as this one has. None if this one is closed."""
+        return None if self.is_closed else self._another
+
+    def _another(self) -> Client:
+        contact = self._contact.reopen(self._timeout_s)
+        return Client(contact, timeout_s=self._timeout_s, shows_prints=True, reopen=self._reopen)
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
@@ -148,7 +154,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         """
         if type(fn) not in _WITHOUT_OBJECTS and _shares_objects(fn, (*args, *kwargs.values())):
             fn, args = applying([fn]), (fn, *args)
-        may_split = self.has_only_ours and not kwargs and tracing.current() is None
+        may_split = self.peer.splits_code and not kwargs and tracing.current() is None
         if may_split and (parts := self._closures.split(fn)) is not None:
             fn, args = parts[0], (parts[1], *args)
         future: Future[Any] = self._remote(fn)(*args, **kwargs)
@@ -466,23 +472,17 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         self._maps, self._maps_lock = [], threading.Lock()
         self._latest_functions = LatestFunctions(self._unnamed)
 
-    def _take_over(self, new: Any) -> None:
-        super()._take_over(new)
-        self.calls.before_exit = self._before_exit
-
     def close(self) -> None:
         """Close the client at once. Futures without a result raise `NotRunningError`."""
         if self.is_shared:
             return
-        self._is_shut_down, self.connect_again = True, None
+        self._is_shut_down = self.is_closed = True
         if not self.is_connected:  # the connection is that of the parent process
             return
         for mapped in self._maps:
             mapped.stop(NotRunningError("the client was closed before all calls of the map were made"))
-        if self.group is not None:
-            self.calls.large_results.reconnect = None
         self._shared.close()
-        self.calls.close()
+        self.calls.close(ends_group=self.group is not None)
         self._connection.close()
         self._kvs.close()
         if self.group is not None:

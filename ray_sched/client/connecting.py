@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
 from ray_sched import pickling
 from ray_sched.client.client import Client
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.older import peer_of
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.port_probe import find_ports
 from ray_sched.errors import NotRunningError, TimedOutError
@@ -22,9 +22,8 @@ from ray_sched.runtime import nesting
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OWNS_CALLS
 from ray_sched.wire.relay_protocol import REACH
-from ray_sched.wire.versions import ONLY_OURS, PYTHON, Versions
+from ray_sched.wire.versions import PYTHON, Versions
 
 CONNECT_S: Final = 5.0
 REACH_S: Final = 0.2
@@ -75,13 +74,13 @@ def connect(
         kvs_routing_ports = home.kvs_routing_ports
     host = host or default_host()
     found = find_ports(host)
-    client = _connected(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    contact = _contact(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
     if found != host and _split(found)[1] and (direct := find_ports(host)) != found:
-        client.close()
-        client = _connected(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
-    client.calls.shows_prints = prints
-    return client
+        contact.connection.close()
+        contact.kvs.close()
+        contact = _contact(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    return Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
 
 
 def default_host() -> str:
@@ -89,7 +88,7 @@ def default_host() -> str:
     return os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
 
 
-def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float) -> Client:
+def _contact(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float) -> Contact:
     ip, relay_port = _split(host)
     local_ip = local_ip or _local_ip(ip)
     connection = Connection(ip, local_ip, own_keys, relay_port)
@@ -119,37 +118,18 @@ def _connected(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, 
     except BaseException:
         connection.close()
         raise
-    client = Client(
-        connection,
-        kvs,
-        timeout_s=timeout_s,
-        is_original=OWNS_CALLS not in (group or "").split(),
-        reopen=reconnect,
-    )
-    client.calls.shows_prints = True
-    client.connect_again = partial(_connected, host, local_ip, kvs_ports, own_keys, timeout_s)
-    client.calls.has_jobs = HAS_JOBS in (group or "").split()
-    client.is_durable = DURABLE in (group or "").split()
-    client.has_only_ours = ONLY_OURS in (group or "").split() and not client.is_original
-    client.calls.has_only_ours = client.has_only_ours
-    results = client.calls.large_results
-    results.may_connect = own_keys is None and not relay_port
-    results.reconnect = partial(_reconnected, partial(_connected, host, local_ip, kvs_ports, own_keys))
-    if client.has_only_ours and own_keys is None and not relay_port:
-        client.calls.large_values.allow_transfers(local_ip)
-    if nesting.home is None:  # else the calls belong to the programs that call functions here
+    is_program = nesting.home is None
+    if is_program:
         versions = Versions.parse(group or "")
         pickling.executors_python = versions.python if versions and versions.python != PYTHON else None
-        client.calls.report_program()
-    return client
-
-
-@contextlib.contextmanager
-def _reconnected(
-    connect: Callable[[float], Client], timeout_s: float
-) -> Iterator[tuple[Connection, KvsClient]]:
-    with contextlib.closing(connect(timeout_s)) as client:
-        yield client._connection, client._kvs
+    return Contact(
+        connection,
+        kvs,
+        peer_of(group or ""),
+        open_ip=local_ip if own_keys is None and not relay_port else "",
+        is_program=is_program,
+        again=partial(_contact, host, local_ip, kvs_ports, own_keys),
+    )
 
 
 def _split(host: str) -> tuple[str, int]:
@@ -209,7 +189,7 @@ def reconnect(host: str, timeout_s: float) -> Client:
     with _shared_lock:
         client = _shared.get(home.host)
         if client is None:
-            client = _connected(home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s)
-            client.is_shared = True
+            contact = _contact(home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s)
+            client = Client(contact, timeout_s=timeout_s, shows_prints=True, reopen=reconnect, is_shared=True)
             _shared[home.host] = client
         return client

@@ -108,6 +108,10 @@ class Options:
     def of_job(self) -> Options:
         return replace(self, detached=True)
 
+    def chosen(self) -> list[str]:
+        """Return the names of the options that do not have their defaults."""
+        return [name for name in NAMES if getattr(self, name) != getattr(DEFAULTS, name)]
+
     def changed(self, changes: Changes) -> Options:
         """Return these options with other values. Raises BadMessageError, and TypeError for other names."""
         for name in changes:
@@ -162,6 +166,7 @@ _ALLOWED: Final = {
     "limit": "give a string that is not empty",
     "lock": "give a string that is not empty",
 }
+NAMES: Final = tuple(_ALLOWED)
 
 
 def _is_name(value: Any) -> bool:

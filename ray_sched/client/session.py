@@ -14,8 +14,11 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.blobs import shared_files
-from ray_sched.client.calls.sending import Calls
+from ray_sched.client.calls.owner import Calls
+from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import refusal, response_in
@@ -30,7 +33,6 @@ from ray_sched.core.catalog.registry import (
     kinds_in,
 )
 from ray_sched.errors import (
-    BadMessageError,
     DagExistsError,
     FunctionNotFoundError,
     InvalidDagError,
@@ -51,7 +53,7 @@ from ray_sched.serialization.values import loads_stored
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at
-from ray_sched.wire.codec import WANTS_REASON, parse
+from ray_sched.wire.codec import parse
 
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
@@ -91,33 +93,34 @@ class Session:
     _kvs: KvsClient = cast(Any, OfProcess())
     calls: Calls = cast(Any, OfProcess())
 
-    def __init__(
-        self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
-    ) -> None:
-        """`is_original`: the scheduler is the original Cloudburst's."""
-        self._connection = connection
-        self._kvs = kvs
+    def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
-        self.is_original = is_original
-        self.has_only_ours = False
-        """Whether the group had no original executor or store when this client connected."""
-        self.is_durable = False
-        """Whether the group kept jobs on disk when this client connected."""
+        self._shows_prints = shows_prints
         self._has_warned = False
-        self.calls = Calls(connection, kvs, is_original=is_original)
-        self.calls.needs.all_keys = self._keys_in_use
+        self._open(contact, None)
         self._found_at: dict[str, float] = {}
         """When the group last had each function, for `enqueue`."""
         self._registered_at: dict[tuple[int, str], float] = {}
         """For functions that expire, by the number of the renewal and the name."""
-        self._host = connection.host
+        self._host = contact.connection.host
         self.is_connected = True
         """False in a forked process, until it uses the session."""
-        self.connect_again: Callable[[], Session] | None = None
-        """Returns a new session with the same scheduler. None if this one is closed."""
+        self.is_closed = False
         self._connecting = threading.Lock()
-        self._parents_calls = self.calls
         _sessions[self] = None
+
+    def _open(self, contact: Contact, renewals: Renewals | None) -> None:
+        """Make the attributes that belong to this process."""
+        self._contact, self.peer = contact, contact.peer
+        self._connection, self._kvs = contact.connection, contact.kvs
+        self.calls = Calls(
+            contact, shows_prints=self._shows_prints, renewals=renewals, keys_in_use=self._keys_in_use,
+            before_exit=self._before_exit,
+        )  # fmt: skip
+        self._renewals = self.calls.renewals
+
+    def _before_exit(self) -> None:
+        """Is called at a normal end of the program, and may still make calls."""
 
     @property
     def kvs(self) -> KvsClient:
@@ -126,7 +129,7 @@ class Session:
     def _after_fork(self) -> None:
         self._connecting = threading.Lock()
         if self.is_connected:
-            self.is_connected, self._parents_calls = False, self.calls
+            self.is_connected = False
             _inherited.extend(vars(self).pop(name) for name in self._of_process())
 
     def _of_process(self) -> _Names:
@@ -136,23 +139,14 @@ class Session:
         with self._connecting:
             if self.is_connected:
                 return
-            if self.connect_again is None:
+            if self.is_closed:
                 raise NotRunningError("the client is closed: connect again")
-            self._take_over(self.connect_again())
+            self._open(self._contact.reopen(self._timeout_s), self._renewals)
             self.is_connected = True
-
-    def _take_over(self, new: Any) -> None:
-        """Use the connection of a new session from now on."""
-        calls, before = new.calls, self._parents_calls
-        calls.shows_prints, calls.needs.all_keys = before.shows_prints, self._keys_in_use
-        calls.renewals.number, calls.renewals.by_name = before.renewals.number, before.renewals.by_name
-        calls.renewals.limits = before.renewals.limits
-        vars(self).update({name: getattr(new, name) for name in self._of_process()})
-        del _sessions[new]
 
     def list(self, prefix: str = "", *, timeout_s: float | None = None) -> _Names:
         """Return the sorted names of the registered functions that start with `prefix`."""
-        what, parts = f"list functions {prefix!r}", self._parts(prefix.encode())
+        what, parts = f"list functions {prefix!r}", self.peer.request_parts(prefix.encode())
         raw, *reason = self._connection.request(
             ports.LIST, parts, what, self.timeout_or_default(timeout_s), attempts=READ_ATTEMPTS
         )
@@ -176,10 +170,9 @@ class Session:
         body = message.body  # protobuf copies it each time
         # Callbacks must not wait for the store.
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        is_large = len(body) > PART_BYTES and not self.is_original and not is_in_callback
-        is_archive = self.is_original and not is_in_callback and sources.is_archive(name)
-        # Our scheduler would only store it. An original one would list an archive as a function.
-        if (is_large and is_constant) or is_archive:
+        is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store() and not is_in_callback
+        is_archive = self.peer.needs_archive_in_store(name) and not is_in_callback
+        if (is_large and is_constant) or is_archive:  # the scheduler would only store it
             self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
         else:
             timeout_s = self.timeout_or_default(timeout_s)
@@ -282,11 +275,11 @@ class Session:
         """
         links = [*connections]
         dag = build_dag(name, functions, links, colocated)
-        if self.is_original and any(function.kind for function in dag.functions):
-            raise InvalidDagError(f"DAG {name!r}: an original scheduler knows no kind of executor but gpu")
+        if any(function.kind for function in dag.functions):
+            self.peer.require(Feature.KINDS, f"DAG {name!r}", InvalidDagError)
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
-        if GENERATED_MARK in name and not self.is_original:
-            dag.program = nesting.program_of_calls() or self.calls.program
+        if GENERATED_MARK in name:
+            dag.program = self.peer.owner_of_dags(nesting.program_of_calls() or self.calls.program)
             self.calls.keep_in_touch()
         raw = dag.SerializeToString()
         deadline = time.monotonic() + wait_s
@@ -319,17 +312,12 @@ class Session:
             register()
 
     def check_has_jobs(self) -> None:
-        if self.is_original:
-            raise BadMessageError(
-                "an original scheduler has no jobs, schedules or limits: use `ray-sched up`"
-            )
-        if not self.calls.has_jobs:
-            raise BadMessageError("this group has an earlier version of ray_sched: upgrade it for jobs")
+        self.peer.require(Feature.JOBS)
 
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
         self.check_has_jobs()
-        if not self.is_durable and not self._has_warned and nesting.home is None:
+        if not self.peer.is_durable and not self._has_warned and nesting.home is None:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
@@ -379,11 +367,9 @@ class Session:
         invalid: type[RefusedError] = RefusedError,
     ) -> None:
         """Send a request once, and raise its refusal. See `response_in`."""
-        reply = self._connection.request(port, self._parts(body), what, self.timeout_or_default(timeout_s))
+        parts = self.peer.request_parts(body)
+        reply = self._connection.request(port, parts, what, self.timeout_or_default(timeout_s))
         response_in(reply, what, invalid)
-
-    def _parts(self, body: bytes) -> Any:
-        return [body] if self.is_original else [body, WANTS_REASON]
 
 
 def not_registered(function: str) -> FunctionNotFoundError:
@@ -393,7 +379,8 @@ def not_registered(function: str) -> FunctionNotFoundError:
 def open_sessions(host: str = "") -> list[Session]:
     """Return the sessions that are not closed, the latest last: all, or those with this host."""
     found = [reference() for reference in _sessions.keyrefs()]
-    return [each for each in found if each and each.connect_again and host in ("", each._host)]
+    opened = [each for each in found if each and each._contact.again and not each.is_closed]
+    return [each for each in opened if host in ("", each._host)]
 
 
 def _after_fork() -> None:

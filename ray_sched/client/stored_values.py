@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
-from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
 from ray_sched.serialization.values import dumps
@@ -22,13 +22,15 @@ T = TypeVar("T")
 class StoredValues(Session):
     _shared: SharedValues = cast(Any, OfProcess())
 
-    def __init__(
-        self, connection: Connection, kvs: KvsClient, *, timeout_s: float, is_original: bool
-    ) -> None:
-        super().__init__(connection, kvs, timeout_s=timeout_s, is_original=is_original)
-        self.state = State(kvs, lambda: self)
+    def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
+        super().__init__(contact, timeout_s=timeout_s, shows_prints=shows_prints)
+        self.state = State(contact.kvs, lambda: self)
+
+    def _open(self, contact: Contact, renewals: Renewals | None) -> None:
+        super()._open(contact, renewals)
+        calls = self.calls
         self._shared = SharedValues(
-            connection, kvs, self.calls.program, self.calls.unfinished, self.calls.needs
+            contact.connection, contact.kvs, calls.program, calls.unfinished, calls.needs
         )
 
     def _keys_in_use(self) -> Iterable[str]:

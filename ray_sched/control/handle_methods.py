@@ -22,6 +22,8 @@ from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.older import own_peer
 from ray_sched.client.request_builders import DagFunction, by_function
 from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster.actor_client import Threads
@@ -73,12 +75,9 @@ class HandleMethods:
     """`docs/ray.md` describes the methods. Those for calls get their options as the first argument."""
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
-        self._client = Client(
-            Connection(config.address, config.host, Keys.of_group(config.security.curve)),
-            kvs,
-            timeout_s=config.constants.request_timeout_s,
-        )
-        self._client.is_durable = bool(config.kvs.path)
+        connection = Connection(config.address, config.host, Keys.of_group(config.security.curve))
+        contact = Contact(connection, kvs, own_peer(is_durable=bool(config.kvs.path)))
+        self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
         self._declared = DeclaredOptions(kvs, config.kvs_host)
         self._threads = Threads("handle", _THREADS)
 

@@ -22,6 +22,7 @@ from typing import Any, Final
 import zmq
 
 from ray_sched.blobs.shared_memory import NearMark
+from ray_sched.client import options
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.messages import Known
@@ -395,16 +396,27 @@ class IngressLoop:
             self.calls.on_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()), now)
         if body == WANTS_REASON:
             socket, envelope, _ = peer
-            config, executors = self._config, self.calls.table.executors.values()
-            # A group that starts no executors may wait for original ones.
-            starts_ours = bool(config.ray_address or config.executors_on_host)
-            is_ours = all(e.takes_runs for e in executors) if executors else starts_ours
-            is_ours &= config.standalone and config.kvs.host == "embedded"
-            words = [ONLY_OURS] * is_ours + [message_types.DURABLE] * bool(config.kvs.path)
-            about = " ".join([self._versions, message_types.OWNS_CALLS, message_types.HAS_JOBS, *words])
-            self.reply((socket, envelope, True), reply._replace(reason=about))
+            self.reply((socket, envelope, True), reply._replace(reason=self._about()))
             return None
         return reply
+
+    def _about(self) -> str:
+        """Return what the group tells a client about itself."""
+        config, executors = self._config, self.calls.table.executors.values()
+        # A group that starts no executors may wait for original ones.
+        starts_ours = bool(config.ray_address or config.executors_on_host)
+        are_all_ours = all(each.takes_runs for each in executors) if executors else starts_ours
+        kinds_with_ours = {each.kind for each in executors if each.takes_runs}
+        is_true = {
+            message_types.OWNS_CALLS: True,
+            message_types.HAS_JOBS: True,
+            ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
+            message_types.DURABLE: bool(config.kvs.path),
+            message_types.TAKES_INPUTS: bool(executors)
+            and all(each.kind in kinds_with_ours for each in executors),
+            message_types.OPTIONS + ",".join(options.NAMES): True,
+        }
+        return " ".join([self._versions, *(word for word in is_true if is_true[word])])
 
     def _on_connections_closed(self, events: Socket, now: float) -> bool:
         for connection in self._connections.closed():

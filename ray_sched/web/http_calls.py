@@ -19,10 +19,12 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from ray_sched.client.calls.declared_options import DeclaredOptions
-from ray_sched.client.calls.sending import Calls
+from ray_sched.client.calls.owner import Calls
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -194,8 +196,7 @@ class HttpCalls:
         keys = Keys.of_group(config.security.curve)
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
-        self._calls = Calls(self._connection, self._kvs)
-        self._calls.batches.is_for_server = True
+        self._calls = Calls(Contact(self._connection, self._kvs, own_peer()), is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self.jobs = JobRequests(self._connection, _REQUEST_S)
         """Not for the thread of the event loop: its methods wait."""

@@ -14,6 +14,7 @@ import zmq
 
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import connect
+from ray_sched.client.options import NAMES
 from ray_sched.core.calls.states import SENT
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.server import KvsServer
@@ -22,7 +23,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2, message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
-from ray_sched.wire.versions import Versions
+from ray_sched.wire.versions import ONLY_OURS, Versions
 from tests.waiting import WAIT_S
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
@@ -30,6 +31,10 @@ IP, KVS_IP, LOCAL_IP = (f"127.0.4.{100 + 3 * WORKER + number}" for number in ran
 """Each process of pytest has its own addresses, because it runs the files of this folder at the same time."""
 
 OK = cb.GenericResponse(success=True).SerializeToString()
+OURS = " ".join(
+    [message_types.OWNS_CALLS, message_types.HAS_JOBS, ONLY_OURS, message_types.OPTIONS + ",".join(NAMES)]
+)
+"""For the fixture `about`: a group of this version without original programs."""
 
 
 class FakeScheduler:
@@ -221,12 +226,16 @@ def client(scheduler: FakeScheduler, kvs_server: None) -> Iterator[Client]:
 
 
 @pytest.fixture
-def ingress(scheduler: FakeScheduler, kvs_server: None) -> Iterator[FakeIngress]:
+def about() -> str:
+    """What the Ingress says about itself, after its versions."""
+    return f"{message_types.OWNS_CALLS} {message_types.HAS_JOBS}"
+
+
+@pytest.fixture
+def ingress(scheduler: FakeScheduler, kvs_server: None, about: str) -> Iterator[FakeIngress]:
     """A scheduler like ours, which gives reasons for refusals, with its client."""
     scheduler.answers[ports.CONNECT] = lambda parts: (
-        [KVS_IP.encode(), f"{Versions.here()} {message_types.OWNS_CALLS} {message_types.HAS_JOBS}".encode()]
-        if parts[-1] == WANTS_REASON
-        else None
+        [KVS_IP.encode(), f"{Versions.here()} {about}".encode()] if parts[-1] == WANTS_REASON else None
     )
     client = connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
     with closing(FakeIngress(scheduler, client)) as ingress, closing(client):

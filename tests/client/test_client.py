@@ -306,7 +306,7 @@ def test_what_original_programs_cannot_do_is_refused_in_words(
     scheduler.reply(ports.FUNCTION_CREATE, OK)
     with pytest.raises(BadMessageError, match="an original scheduler has no stream"):
         client.function(count).stream(None)
-    with pytest.raises(BadMessageError, match="an original scheduler has no kinds"):
+    with pytest.raises(BadMessageError, match="an original scheduler has no option executor"):
         client.function(abs, executor="gpu")(1)
     for function in (count, wait_async):
         with pytest.raises(RuntimeError, match="an original executor runs neither"):

@@ -21,13 +21,14 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import refusal
-from tests.client.conftest import FakeIngress
+from ray_sched.wire.message_types import OWNS_CALLS
+from tests.client.conftest import OURS, FakeIngress
 from tests.waiting import WAIT_S, eventually
 
 
 @pytest.fixture
 def mail(ingress: FakeIngress, kvs: KvsClient) -> RemoteFunction[..., Any]:
-    ingress.client.is_durable = True
+    ingress.client.peer.is_durable = True
     kvs.put_bytes(FUNCTIONS + "mail", b"code")
     return RemoteFunction(ingress.client, "mail")
 
@@ -39,8 +40,8 @@ def test_the_client_keeps_nothing_of_a_job(ingress: FakeIngress, mail: Any) -> N
     dropped = weakref.ref(job)
     del job
     assert dropped() is None
-    assert not ingress.client.calls._open.sent
-    assert not ingress.client.calls._open.unfinished
+    assert not ingress.client.calls.table.sent
+    assert not ingress.client.calls.table.unfinished
 
 
 def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(ingress: FakeIngress, mail: Any) -> None:
@@ -62,8 +63,8 @@ def test_a_job_that_ended_long_ago_is_done_at_once(ingress: FakeIngress, mail: A
     assert job.result(0) == "sent"
 
 
+@pytest.mark.parametrize("about", [OURS])
 def test_a_job_names_other_jobs_as_inputs_and_waits_for_plain_calls(ingress: FakeIngress, mail: Any) -> None:
-    ingress.client.calls.has_only_ours = True
     first = mail.options(delay_s=60).enqueue(1)
     mail.enqueue(first, [first])
     plain = mail(2)
@@ -95,7 +96,7 @@ def test_the_end_of_a_with_block_waits_for_no_delayed_job(ingress: FakeIngress, 
 
 
 def test_only_the_first_job_warns_of_a_group_without_a_file(ingress: FakeIngress, mail: Any) -> None:
-    ingress.client.is_durable = False
+    ingress.client.peer.is_durable = False
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         mail.enqueue(1)
@@ -137,8 +138,8 @@ def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail
         client.jobs(since=datetime(2030, 1, 1))
 
 
+@pytest.mark.parametrize("about", [OWNS_CALLS])
 def test_an_earlier_group_gets_no_delay_that_it_would_ignore(ingress: FakeIngress, mail: Any) -> None:
-    ingress.client.calls.has_jobs = False
     for refused in (mail.options(delay_s=1), mail.options(lock="a"), mail.enqueue, ingress.client.jobs):
         with pytest.raises(BadMessageError, match="upgrade"):
             refused()

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ray_sched.client.functions import plain
+from ray_sched.client.peers.peer import Peer
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code import sources
 from ray_sched.executor.code.loaded_functions import Functions
@@ -25,7 +26,7 @@ from ray_sched.serialization.values import dumps, loads
 
 _bodies: dict[str, bytes] = {}
 _session: Any = SimpleNamespace(
-    has_only_ours=True,
+    peer=Peer(),
     register_program=lambda message: None,
     register_message=lambda message: _bodies.update({message.name: message.body}),
     calls=SimpleNamespace(renewals=SimpleNamespace(number=0)),

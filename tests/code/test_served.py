@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from ray_sched.client.functions import plain
+from ray_sched.client.peers.older import OriginalPeer
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code import served
 from ray_sched.code.served import results_of_batch, with_settings
@@ -51,7 +52,7 @@ def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], tex
 
 
 def test_an_original_scheduler_is_refused() -> None:
-    session: Any = SimpleNamespace(is_original=True)
+    session: Any = SimpleNamespace(peer=OriginalPeer())
     with pytest.raises(BadMessageError, match="an original scheduler knows neither batch_size nor setup"):
         Registration(session, with_settings(lengths, batch_size=2), None, plain)
 

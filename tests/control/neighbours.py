@@ -6,8 +6,10 @@ import os
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import ray_sched
+from ray_sched.client.peers.peer import Peer
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
@@ -47,6 +49,11 @@ class Neighbours:
         self.scheduler = stack.enter_context(Mailbox(binds, parsers={"status": m.ThreadStatus.FromString}))
         self.actors = stack.enter_context(group(self.config))
         self.client = stack.enter_context(closing(ray_sched.connect(HOST)))
+
+    def connect_as_before_originals(self) -> None:
+        """Replace `client` by one that takes the group for one without original programs."""
+        with mock.patch("ray_sched.client.connecting.peer_of", return_value=Peer()):
+            self.client = self.stack.enter_context(closing(ray_sched.connect(HOST)))
 
     def our_executor(self, tid: int = 0, **options: Any) -> ExecutorServer:
         executor = ExecutorServer(self.config, tid, **options)

@@ -7,7 +7,7 @@ import itertools
 import pickle
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -122,7 +122,7 @@ class WithoutRaySched(pickle.Unpickler):
 
 
 def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neighbours) -> None:
-    neighbours.client.has_only_ours = True  # as if it had connected before
+    neighbours.connect_as_before_originals()
     executor = neighbours.original_executor()
     for number in range(3):
         neighbours.client.submit(lambda x, number=number: x + number, 10)
@@ -142,7 +142,6 @@ def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neig
 
 def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neighbours: Neighbours) -> None:
     executor, client = neighbours.original_executor(), neighbours.client
-    client.has_only_ours = client.calls.has_only_ours = False  # as if it had connected now
     first = client.submit(abs, -2)
     common = [first]
     client.submit(print, first, {"key": first}, common, (common,), [first, LARGE])
@@ -155,8 +154,8 @@ def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neig
 
 
 def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
+    neighbours.connect_as_before_originals()
     executor, client = neighbours.original_executor(), neighbours.client
-    client.has_only_ours = client.calls.has_only_ours = True  # as if it had connected before
     first: Future[int] = Future("an earlier call", "earlier", None, HOST)
     first.set_result(dumps(2))
     second = client.submit(sum, [first, first])
@@ -164,6 +163,20 @@ def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbou
     neighbours.our_executor()
     assert not executor.received("call")
     assert second.result(WAIT_S) == 4
+
+
+def test_a_call_with_futures_waits_in_a_group_that_has_both_kinds_of_executors(
+    neighbours: Neighbours,
+) -> None:
+    original = neighbours.original_executor()
+    neighbours.our_executor()
+    with closing(ray_sched.connect(HOST)) as client:
+        first = client.function(abs).options(delay_s=3600)(-2)
+        second = client.function(str).options(detached=True)(first)
+    assert neighbours.client.cancel(first.id)
+    with pytest.raises(ray_sched.RaySchedError, match="cancelled"):
+        neighbours.client.future(second.id).result(WAIT_S)
+    assert not original.received("call")
 
 
 def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:

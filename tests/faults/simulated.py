@@ -21,8 +21,9 @@ from typing import Final
 from unittest import mock
 
 from ray_sched.client import streams
-from ray_sched.client.calls import answer_stream, in_flight, stored_results
+from ray_sched.client.in_flight import answer_stream, sending, stored_results
 from ray_sched.client.options import Options
+from ray_sched.client.peers import in_program
 from ray_sched.config import Config
 from ray_sched.core import clock
 from ray_sched.core.calls import call as call_module
@@ -153,9 +154,9 @@ class Simulation:
         call_module._cached_header.cache_clear()  # batches depend on it, and so would a seed's course
         with contextlib.ExitStack() as patches:
             for module, name, stand_in in (
-                *((each, "time", self.world) for each in (handler, in_flight, answer_stream, stored_results)),
-                (in_flight, "random", self.rng),
-                (in_flight, "without_files", self.programs[0].without_files),
+                *((each, "time", self.world) for each in (handler, sending, answer_stream, stored_results)),
+                *((each, "random", self.rng) for each in (sending, in_program)),
+                (sending, "without_files", self.programs[0].without_files),
                 (handler, "load_policy", lambda settings: POLICY),
                 (earlier_files, "take_over", lambda files, owner, now: None),
                 *(STAND_INS if self.pipelines else ()),

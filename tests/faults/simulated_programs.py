@@ -1,4 +1,4 @@
-"""Programs for the simulation of faults. Ours have the real `InFlight`, with its batches, its stream of
+"""Programs for the simulation of faults. Ours have the real `Calls`, with its batches, its stream of
 answers and its look-ups; this file takes the place of their connection."""
 
 from __future__ import annotations
@@ -6,13 +6,14 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.client.calls.arguments import ArgumentDependencies
-from ray_sched.client.calls.in_flight import InFlight
 from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.owner import Calls
 from ray_sched.client.future import LargeResult
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.peer import Peer
 from ray_sched.client.streams import Items
 from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
@@ -104,7 +105,7 @@ class Reader(Items):
 
 
 class Future:
-    """Checks what `InFlight` gives it."""
+    """Checks what `Calls` gives it."""
 
     call: OpenCall
     ref: cb.BlobRef
@@ -222,7 +223,7 @@ class Future:
 class Program(Process):
     """It is also its client's `Connection` and `Presence`."""
 
-    is_ours, host = True, "10.0.0.1"
+    is_ours, is_near, host = True, False, "10.0.0.1"
     on_result: Callable[[str, bytes], None]
 
     def __init__(self, world: World, number: int) -> None:
@@ -236,9 +237,10 @@ class Program(Process):
         self._requests: dict[bytes, OnReply] = {}
         itself: Any = self
         store: Any = world.store
-        large_values: Any = SimpleNamespace(use_messages=lambda: world.seen.update(["arguments are resent"]))
-        self.calls = InFlight(itself, store, self.id, large_values)
-        self.calls.answers.presence = itself
+        self.calls = Calls(Contact(itself, store, Peer()), program=self.id)
+        self.calls.channel.answers._presence = itself
+        large_values: Any = self.calls.large_values
+        large_values.use_messages = lambda: world.seen.update(["arguments are resent"])
         world.callers[self.reply_to] = self
         self.start()
 
@@ -274,8 +276,8 @@ class Program(Process):
             call.dependencies = ArgumentDependencies()
             sources: Any = map(self._future_of, work.inputs)
             call.dependencies.futures = {each.id: each for each in sources}
-        self.calls.unfinished[call.future] = call
-        self.calls.send(call)
+        self.calls.table.unfinished[call.future] = call
+        self.calls.sender.send(call)
         return future
 
     def _future_of(self, work: Work) -> Future | None:
@@ -346,12 +348,12 @@ class Program(Process):
         if (
             ids
             and not (self.is_leaving or work.result_key)
-            and (name := work.options.key or ids[0]) not in self.calls.sent
+            and (name := work.options.key or ids[0]) not in self.calls.table.sent
         ):
-            call = self.calls.sent[name] = self._open(Future(self, work, name, False), b"", b"")
+            call = self.calls.table.sent[name] = self._open(Future(self, work, name, False), b"", b"")
             call.is_accepted = True
-            self.calls._resume([name])
-            self.calls.answers.on_sent(self.world.now)
+            self.calls.finder._resume([name])
+            self.calls.channel.answers.on_sent(self.world.now)
 
     def _open(self, future: Future, header: bytes, arguments: bytes) -> OpenCall:
         stand_in: Any = future
@@ -362,17 +364,17 @@ class Program(Process):
     def cancel(self, work: Work, scope: pb.Cancellation.Scope) -> None:
         for future in [each for each in self.futures if each.work is work][:1]:
             work.may_be_cancelled = True
-            self.calls.cancel([future.id], scope, TIMEOUT_S)
+            self.calls.channel.cancel([future.id], scope, TIMEOUT_S)
 
     def leave(self) -> None:
         """End normally: as soon as all calls are accepted, and none needs a file."""
         if not self.is_leaving:
             self.is_leaving = True
             self.calls.batches.send()
-            for call in [each for each in self.calls.sent.values() if each.has_files]:
-                self.calls.replace_files(call, lambda refusal: None)
-        if all(call.is_accepted for call in self.calls.unfinished.values()):
-            self.world.seen["a program ends with open calls"] += bool(self.calls.unfinished)
+            for call in [each for each in self.calls.table.sent.values() if each.has_files]:
+                self.calls.sender.replace_files(call, lambda refusal: None)
+        if all(call.is_accepted for call in self.calls.table.unfinished.values()):
+            self.world.seen["a program ends with open calls"] += bool(self.calls.table.unfinished)
             self.die(says_goodbye=True)
         else:
             self.after(0.2, self.leave)
@@ -381,7 +383,7 @@ class Program(Process):
         ingress = self.world.ingress
         self.kill()
         self.has_vanished = True
-        self.calls.sent.clear()  # or a read from the store would still lead to a retry
+        self.calls.table.sent.clear()  # or a read from the store would still lead to a retry
         for future in self.futures:
             future.work.are_files_gone = True
         for key, link in self.world.links.items():

@@ -104,7 +104,7 @@ def queue_calls(client: Client, history: History, what: str) -> None:
     last = client.call_dag("no such DAG", timeout_s=WAIT_S)
     assert isinstance(last.exception(WAIT_S), ray_sched.NoSuchDagError)
     # Accepted calls get a common reply, which comes a little later.
-    sent = client.calls._open.sent
+    sent = client.calls.table.sent
     own = [call for future in futures if (call := sent.get(future.id))]
     eventually(lambda: all(call.is_accepted or call.future.done() for call in own), "all calls have a reply")
 

@@ -66,7 +66,7 @@ class Calls:
         }
         for kind, own in by_kind.items():
             self.futures[kind] = function.options(**own, **options)(self.folder, kind)
-        sent = client.calls._open.sent
+        sent = client.calls.table.sent
         eventually(lambda: all(call.is_accepted for call in [*sent.values()]), "they are accepted", SLOW_S)
         return self
 

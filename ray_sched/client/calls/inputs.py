@@ -16,18 +16,16 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Mapping
-from functools import cache
 from typing import Any
 
-from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in, put_nested_results
+from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.errors import ExecutionError, NotRunningError
-from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import add_note
-from ray_sched.serialization.values import error_in, from_value
+from ray_sched.serialization.values import error_in
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -69,26 +67,9 @@ def resolved(needs: ArgumentDependencies, owner: object) -> Found:
     ids = [
         name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each, owner)
     ]
-    results = {name: _result(each).SerializeToString() for name, each in futures.items() if name not in ids}
+    results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
     needs.futures, needs.must_wait = {name: futures[name] for name in ids}, False
     return ids, cb.Arguments(inputs=results).SerializeToString()
-
-
-def put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:
-    """Put results into a call's message in the places of their futures, after `when_done`. So original
-    executors can read it."""
-    results = {name: _result(future) for name, future in futures.items()}
-    while True:
-        for arguments in arguments_in(given).values():
-            with placeholders.using(placeholders.reading, cache(lambda name: from_value(results[name]))):
-                put_nested_results(arguments, by_name)
-            for value in arguments.values:
-                if value.input:
-                    value.CopyFrom(results[value.input])
-                    value.whole = True
-        if not isinstance(given, cb.DagCall) or not given.HasField("continuation"):
-            return
-        given = given.continuation.call
 
 
 def when_done(
@@ -140,7 +121,8 @@ def _is_at_scheduler(name: str, future: Future[Any], owner: object) -> bool:
     return future.large is not None and future.large.owner is owner and future.id == name
 
 
-def _result(future: Future[Any]) -> cb.Value:
+def value_of(future: Future[Any]) -> cb.Value:
+    """Return the result of a future that is done. Raises its error."""
     value = parse(cb.Value, future.raw(0))
     if error_in(value) is not None:
         future.result(0)  # a large one may be lost

@@ -31,9 +31,9 @@ MAX_KEYS: Final = 1000
 class JobNeeds:
     """Names the keys of the store that a client's jobs may need: see `Uses` in jobs.proto. Thread-safe."""
 
-    def __init__(self, connection: Connection) -> None:
-        self.all_keys: Callable[[], Iterable[str]] = tuple
-        """Returns the keys that the client uses now. They include those that it has given to `add`."""
+    def __init__(self, connection: Connection, all_keys: Callable[[], Iterable[str]]) -> None:
+        """`all_keys` returns the keys that the client uses now, also those that it has given to `add`."""
+        self._all_keys = all_keys
         self.last_job = -1
         """A `Future.number` from when the latest job or schedule was made."""
         self._connection = connection
@@ -55,7 +55,7 @@ class JobNeeds:
         self.last_job = next(Future.numbers)
         with self._lock:
             if (now := time.monotonic()) >= self._repeat_at:
-                self._keys, self._sent, self._repeat_at = [*self.all_keys()], {}, now + REPEAT_S
+                self._keys, self._sent, self._repeat_at = [*self._all_keys()], {}, now + REPEAT_S
                 self._known = {*self._keys}
             if is_private(function):  # on an executor, another client may have registered it
                 self.add(FUNCTIONS + function)

@@ -49,14 +49,19 @@ Reconnect = Callable[[float], AbstractContextManager[tuple[Connection, KvsClient
 
 
 class LargeResults:
-    """Thread-safe. `confirm` is `AnswerStream.confirm`."""
+    """Thread-safe. `confirm` is `AnswerStream.confirm`. `may_connect`: executors admit this client."""
 
     def __init__(
-        self, connection: Connection, kvs: KvsClient, caller: str, confirm: Callable[[], None]
+        self,
+        connection: Connection,
+        kvs: KvsClient,
+        caller: str,
+        confirm: Callable[[], None],
+        reconnect: Reconnect,
+        may_connect: bool,
     ) -> None:
-        self.reconnect: Reconnect | None = None
-        self.may_connect = False
-        """Whether executors admit this client."""
+        self._reconnect: Reconnect | None = reconnect
+        self._may_connect = may_connect
         self.held = weakref.WeakValueDictionary[str, LargeResult]()
         self._connection = connection
         self._kvs = kvs
@@ -129,7 +134,7 @@ class LargeResults:
     def _fetched(self, ref: cb.BlobRef) -> Content | None:
         now = time.monotonic()
         self._unreachable = {origin: until for origin, until in self._unreachable.items() if until > now}
-        for origin in ref.origins[:1] if self.may_connect else ():
+        for origin in ref.origins[:1] if self._may_connect else ():
             try:
                 if origin not in self._unreachable:
                     return self._fetcher.read(origin, ref.name)
@@ -141,7 +146,7 @@ class LargeResults:
 
     def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Ask the scheduler where a result is, until it can be read there."""
-        pause_s, unreachable = FIRST_PAUSE_S, "" if self.may_connect else ref.name
+        pause_s, unreachable = FIRST_PAUSE_S, "" if self._may_connect else ref.name
         with self._connected(REQUEST_S) as (connection, kvs):
             while True:
                 parts = [pb.Locate(id=id, unreachable=unreachable).SerializeToString(), LOCATE]
@@ -168,10 +173,10 @@ class LargeResults:
     def _connected(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:
         if not self._connection.is_closed:
             yield self._connection, self._kvs
-        elif self.reconnect is None:
+        elif self._reconnect is None:
             raise NotRunningError("the group has stopped, and this result was not read before")
         else:
-            with self.reconnect(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
+            with self._reconnect(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
                 yield connected
 
     # --- releasing ---
@@ -199,8 +204,10 @@ class LargeResults:
             parts = [pb.Release(caller=self._caller, ids=ids).SerializeToString(), RELEASE]
             self._connection.send_request(ports.FUNCTION_CALL, parts, "release results", REQUEST_S, on_reply)
 
-    def close(self) -> None:
+    def close(self, ends_group: bool) -> None:
         """The client closes next. Let the scheduler keep only the unread results."""
+        if ends_group:
+            self._reconnect = None
         if self._unread is not None:
             return
         self._unread = {id for id, result in [*self.held.items()] if not result.is_read}

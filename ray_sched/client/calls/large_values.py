@@ -20,21 +20,17 @@ MAX_SAMPLES: Final = 16
 
 
 class LargeValues:
-    def __init__(self, is_near: bool) -> None:
-        """`is_near`: the scheduler is on this machine."""
-        self.in_files = self._is_near = is_near
+    def __init__(self, is_near: bool, ip: str) -> None:
+        """`is_near`: the scheduler is on this machine. Executors can connect to `ip`, unless it is empty."""
+        self._is_near = is_near
+        self._ip = ip if ip and shared_folder() is not None else ""
+        self.in_files = is_near or bool(self._ip)
         self.origin = ""
         """Where executors on other machines find the files; empty until there is a large value."""
-        self._ip = ""
         self._server: BlobServer | None = None
         self._lock = threading.Lock()
         self._sources: dict[str, weakref.ref[Any] | None] = {}
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
-
-    def allow_transfers(self, ip: str) -> None:
-        """Executors can connect to this address, and need no encryption."""
-        if shared_folder() is not None:
-            self.in_files, self._ip = True, ip
 
     def may_use_files(self, options: Options, is_stored: bool) -> bool:
         """Files end with this program. So calls for which others may wait avoid them."""

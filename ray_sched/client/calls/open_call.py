@@ -1,9 +1,9 @@
-"""A call without a result, as its client keeps it."""
+"""A call without a result, as its client keeps it, and the table of these calls."""
 
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from ray_sched.client.calls.arguments import NO_DEPENDENCIES, ArgumentDependencies
@@ -12,7 +12,9 @@ from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
+from ray_sched.errors import NotRunningError
 from ray_sched.kvs.lattices import Lattice
+from ray_sched.wire import calls_pb2 as pb
 
 
 class OpenCall:
@@ -27,14 +29,14 @@ class OpenCall:
     waits_for_room = True
     """Send the call again while the scheduler's queue is full."""
     wants_result = True
-    """If not, its future ends when the call is accepted: see `InFlight._hand_over`."""
+    """If not, its future ends when the call is accepted: see `Sender._hand_over`."""
     has_files = False
     """Whether the scheduler has arguments for it that are in files of this program."""
     is_renewed = False
     """Whether its function or DAG was registered again for it."""
     has_renewed_limit = False
     failures = 0
-    """Counted here only for results of original programs: see `stored_results.py`."""
+    """Counted here only for results of original programs: see `peers/in_program.py`."""
     held: list[bytes | Lattice | LargeResult] | None = None
     """Results that came while the call was being cancelled; None if it is not."""
     printed: dict[str, PrintedLines] | None = None
@@ -59,3 +61,41 @@ class OpenCall:
         self.is_accepted = False
         self.context: contextvars.Context | None = None
         """Where it was made, if its prints are shown."""
+
+    @property
+    def is_own(self) -> bool:
+        """Whether this client has made the call."""
+        return bool(self.header)
+
+    def change_header(self, **fields: Any) -> None:
+        """Give the call a header of its own, with these fields. Empty values change nothing."""
+        header = pb.CallHeader.FromString(self.header)
+        header.MergeFrom(pb.CallHeader(**fields))
+        self.header = header.SerializeToString(deterministic=True)
+
+
+class OpenCalls:
+    """A client's open calls. Thread-safe: only the thread that removes a call ends its future."""
+
+    def __init__(self) -> None:
+        self.unfinished: dict[Future[Any], OpenCall] = {}
+        """All calls that this client has made, also those that wait here."""
+        self.sent: dict[str, OpenCall] = {}
+        """By id, or by the name with which they were looked up."""
+
+    def finish(self, call: OpenCall, result: bytes | Lattice | LargeResult | Callable[[], Lattice]) -> None:
+        if self.remove(call):
+            call.future.set_result(result)
+
+    def fail(self, call: OpenCall, error: BaseException) -> None:
+        if self.remove(call):
+            call.future.set_exception(error)
+
+    def remove(self, call: OpenCall) -> bool:
+        """Forget a call. Returns whether it was open: then the caller has to end its future."""
+        was_sent = self.sent.pop(call.future.id, None) is not None
+        return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.is_own)
+
+    def fail_sent(self, reason: str) -> None:
+        for call in [*self.sent.values()]:
+            self.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))

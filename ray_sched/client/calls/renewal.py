@@ -15,14 +15,14 @@ Register = Callable[[], object]
 
 
 class Renewals:
-    """Of one client. Thread-safe."""
+    """Of one client. Thread-safe. After a fork, they go on from those of the `parent` process."""
 
-    def __init__(self) -> None:
-        self.number = 0
+    def __init__(self, parent: Renewals | None = None) -> None:
+        self.number: int = parent.number if parent else 0
         """Changes when everything has to be registered again."""
-        self.by_name: dict[str, Register] = {}
+        self.by_name: dict[str, Register] = parent.by_name if parent else {}
         """How to register the functions and DAGs that have public names."""
-        self.limits: dict[str, bytes] = {}
+        self.limits: dict[str, bytes] = parent.limits if parent else {}
         """The serialized `SetLimit`s of this client, by name."""
         self._at = 0.0
         self._lock = threading.Lock()

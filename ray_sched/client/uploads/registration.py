@@ -20,6 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Final
 
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
@@ -29,7 +30,6 @@ from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
 
@@ -78,11 +78,8 @@ class Registration:
         `kind` is the kind of executor for other programs' calls."""
         check_callable(function, public_name or qualified_name(function))
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
-        if self._settings != NO_SETTINGS and client.is_original:
-            raise BadMessageError(
-                f"function {public_name or qualified_name(function)!r}: an original scheduler knows neither "
-                "batch_size nor setup; use DagFunction(batching=True), or a class with a `run` method"
-            )
+        if self._settings != NO_SETTINGS:
+            client.peer.require(Feature.SETTINGS, f"function {public_name or qualified_name(function)!r}")
         self._client = client
         self.function = function
         self._public_name = public_name
@@ -169,7 +166,8 @@ class Registration:
     def _build(self, title: str) -> cb.Function:
         snapshot = Snapshot(self.function, self._captured)
         is_private = self._public_name is None
-        large: list[Piece] | None = [] if is_private and self._client.has_only_ours else None
+        may_split = is_private and self._client.peer.splits_code
+        large: list[Piece] | None = [] if may_split else None
         self._is_pickling = True
         try:
             message = build_function(
@@ -180,7 +178,7 @@ class Registration:
         message.kind, self._large = self._kind, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         body = message.body
-        is_small = is_private and self._client.has_only_ours and len(body) < BATCH_BYTES and not large
+        is_small = may_split and len(body) < BATCH_BYTES and not large
         is_small &= self._settings == NO_SETTINGS
         self._calls_with_body, self._renew_at = (
             CALLS_WITH_BODY if is_small and not self._recursive_name else 0,

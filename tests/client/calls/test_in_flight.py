@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ray_sched.client.calls import answer_stream
 from ray_sched.client.future import Future
+from ray_sched.client.in_flight import answer_stream
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.errors import ExecutionError, NotRunningError
 from ray_sched.kvs.client import KvsClient
@@ -25,7 +25,7 @@ def accepted(ingress: FakeIngress, **options: Any) -> tuple[Future[Any], Submitt
     """Make a call, and wait until the client knows that it is accepted, and knows the stream."""
     future, call = ingress.client.function(abs).options(**options)(-1), ingress.next_call()
     eventually(lambda: ingress.confirmations and ingress.confirmations[-1].stream == ingress.stream)
-    ingress.client.calls._open.answers.confirm(WAIT_S)
+    ingress.client.calls.channel.confirm(WAIT_S)
     return future, call
 
 
@@ -77,7 +77,7 @@ def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIng
     ingress.send(answers)
     assert next(stream) == "first"
     ingress.restart()
-    eventually(lambda: ingress.has_calls or call.id not in ingress.client.calls._open.sent)
+    eventually(lambda: ingress.has_calls or call.id not in ingress.client.calls.table.sent)
     assert not ingress.has_calls
     with pytest.raises(NotRunningError, match="no longer knows this call"):
         next(stream)

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ray_sched.client.calls import batches
 from ray_sched.client.client import Client
+from ray_sched.client.in_flight import batches
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import (

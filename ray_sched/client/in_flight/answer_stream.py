@@ -34,10 +34,11 @@ class AnswerStream:
     """Thread-safe, but only one thread at a time may call `take`.
 
     Args:
-        caller: The client's id; empty for an original scheduler, which is only checked.
+        caller: The client's id.
         in_flight: The client's open calls.
         on_new_stream: Is called when answers may have been lost for good, so that open calls are looked up.
         on_silent: Gets the error for the open calls if the scheduler is gone.
+        presence: Reports the program with each check.
     """
 
     def __init__(
@@ -47,8 +48,9 @@ class AnswerStream:
         in_flight: Sized,
         on_new_stream: Callable[[], None],
         on_silent: Callable[[str], None],
+        presence: Presence | None = None,
     ) -> None:
-        self.presence: Presence | None = None
+        self._presence = presence
         self._connection = connection
         self._caller = caller
         self._in_flight = in_flight
@@ -124,7 +126,7 @@ class AnswerStream:
 
     def _on_timer(self) -> None:
         self._is_planned.release()
-        if self._caller and (self._in_flight or self._unconfirmed_bytes):
+        if self._in_flight or self._unconfirmed_bytes:
             self.confirm()
         if self._in_flight:
             self._plan()
@@ -137,8 +139,8 @@ class AnswerStream:
         if now < self._next_check:
             return
         self._next_check = now + CHECK_S
-        if self.presence is not None:
-            self.presence.report(CHECK_S, self._on_checked)
+        if self._presence is not None:
+            self._presence.report(CHECK_S, self._on_checked)
         else:
             self._connection.send_request(
                 ports.CONNECT, [WANTS_REASON], "check the scheduler", CHECK_S, self._on_checked

@@ -37,10 +37,16 @@ _header: Final = attrgetter("header")
 
 
 class Batches:
-    """Thread-safe. `on_refused` gets a call and the reply to it, or the reason why there is none."""
+    """Thread-safe. `on_refused` gets a call and the reply to it, or the reason why there is none.
+
+    `is_for_server`: the caller's event loop never blocks. Then calls wait for its next turn, and no longer.
+    """
 
     def __init__(
-        self, connection: Connection, on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None]
+        self,
+        connection: Connection,
+        on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None],
+        is_for_server: bool,
     ) -> None:
         self._connection = connection
         self._on_refused = on_refused
@@ -51,8 +57,7 @@ class Batches:
         self._has_timer = False
         self._unaccepted = 0
         self._replied = threading.Condition(threading.Lock())
-        self.is_for_server = False
-        """Whether the caller's event loop never blocks. Then calls wait for its next turn, and no longer."""
+        self._is_for_server = is_for_server
 
     def wait_for_room(self) -> None:
         """Slow this thread down while the scheduler is behind. Callbacks and event loops must not block."""
@@ -65,7 +70,7 @@ class Batches:
     def add(self, call: OpenCall, in_flight: int) -> None:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
         is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
-        has_company = in_flight > 1 if self.is_for_server else in_flight > ALONE and is_close
+        has_company = in_flight > 1 if self._is_for_server else in_flight > ALONE and is_close
         size = len(call.arguments)
         with self._lock:
             calls = self._calls
@@ -129,7 +134,7 @@ class Batches:
     def _plan(self) -> None:
         if (loop := asyncio._get_running_loop()) is not None:
             loop.call_soon(self.send)
-        if not self._has_timer and not (loop and self.is_for_server):
+        if not self._has_timer and not (loop and self._is_for_server):
             self._has_timer = True
             self._connection.call_later(WAIT_S, self._on_timer)
 

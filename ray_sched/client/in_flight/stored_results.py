@@ -1,8 +1,7 @@
 """Results that a client reads from the key-value store.
 
 Kept results are there after they have left the scheduler's table. And original executors, or any executors
-behind an original scheduler, store a result without telling anybody. Since no scheduler sees their errors,
-the client repeats such calls itself.
+behind an original scheduler, store a result without telling anybody.
 """
 
 from __future__ import annotations
@@ -13,14 +12,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.destination import ONCE, RESULTS
-from ray_sched.errors import ExecutionError, KvsError, RefusedError
+from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
-from ray_sched.runtime.remote_errors import error_of
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import stored_key
 
 STORE_WAIT_S: Final = 1.0
@@ -75,17 +71,3 @@ class StoredResults:
                 self._kvs.get_future(key, STORE_WAIT_S).add_done_callback(on_read)
         except KvsError as error:  # its client is closed or overloaded
             deliver(error)
-
-
-def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
-    """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
-    cause = value.error.cause
-    if (
-        value.error.is_final
-        or call.failures >= call.options.retries
-        or not isinstance(refused, ExecutionError)
-    ):
-        return False
-    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
-        return cause == cb.RemoteError.EXECUTOR_DIED
-    return isinstance(error_of(value, refused, call.future.what, ""), call.options.retry_on)

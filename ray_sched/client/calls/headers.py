@@ -1,0 +1,76 @@
+"""The headers of a client's calls. Most calls share theirs with others, so it is serialized only once."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Final
+
+from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.request_builders import check_consistency
+from ray_sched.client.transport.connection import Connection
+from ray_sched.runtime import nesting
+from ray_sched.wire import calls_pb2 as pb
+
+MAX_CACHED: Final = 1024
+
+
+class Headers:
+    """Thread-safe.
+
+    Args:
+        sender: The fields that all calls of this client have.
+        check: Gets a name and options, and raises an error if the scheduler does not know one of them.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        large_values: LargeValues,
+        sender: pb.CallHeader,
+        check: Callable[[str, Options], None],
+        shows_prints: bool,
+    ) -> None:
+        self.shows_prints = shows_prints
+        self._connection = connection
+        self._large_values = large_values
+        self._sender = sender
+        self._check = check
+        self._cached = lru_cache(maxsize=MAX_CACHED)(self._build)
+
+    def of(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
+        """Return a serialized `CallHeader`. Raises BadMessageError."""
+        return self._cached(
+            name,
+            is_dag,
+            None if options is DEFAULTS else options,  # the hash of options takes time
+            consistency,
+            function,
+            self._connection.reply_to,
+            self._large_values.origin,
+            (logging.root.level or 1) if self.shows_prints else 0,
+            nesting.depth_of_calls(),
+        )
+
+    def _build(
+        self, name: str, is_dag: bool, options: Options | None, consistency: str, function: bytes,
+        reply_to: str, origin: str, prints: int, depth: int,
+    ) -> bytes:  # fmt: skip
+        options = options or DEFAULTS
+        self._check(name, options)
+        header = pb.CallHeader(
+            name=name,
+            is_dag=is_dag,
+            options=options.message(),
+            fingerprint=options.fingerprint,
+            function=function,
+            consistency=check_consistency(consistency),
+            reply_to=reply_to,
+            origin=origin,
+            prints=prints,
+            depth=depth,
+        )
+        header.MergeFrom(self._sender)
+        return header.SerializeToString()

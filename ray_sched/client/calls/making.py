@@ -1,0 +1,297 @@
+"""Makes calls: gives each an id, a future, a header and arguments. `in_flight/` takes over from there."""
+
+from __future__ import annotations
+
+import contextvars
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from functools import lru_cache, partial
+from typing import Any
+
+from ray_sched.client.calls import inputs
+from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.calls.headers import Headers
+from ray_sched.client.calls.job_calls import JobNeeds
+from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.renewal import Register
+from ray_sched.client.future import Future
+from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.in_flight.finding import Finder
+from ray_sched.client.in_flight.futures import Futures
+from ray_sched.client.in_flight.leaving import Leaving
+from ray_sched.client.in_flight.sending import Sender
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.peers.peer import Feature, Peer
+from ray_sched.client.request_builders import (
+    Continuation,
+    build_arguments,
+    build_dag_call,
+    check_consistency,
+    small_arguments,
+)
+from ray_sched.client.streams import Items
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.uploads.fingerprints import hash_arguments
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.errors import BadMessageError, CallCancelledError
+from ray_sched.runtime import nesting, spans
+from ray_sched.runtime.remote_errors import title
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import check_name
+
+
+class CallMaker:
+    """Thread-safe. For `program` see `Calls`."""
+
+    def __init__(
+        self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
+        headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: Leaving, needs: JobNeeds,
+        large_values: LargeValues,
+    ) -> None:  # fmt: skip
+        self._program = program
+        self._peer = peer
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._headers = headers
+        self._sender = sender
+        self._futures = futures
+        self._finder = finder
+        self._leaving = leaving
+        self._needs = needs
+        self._large_values = large_values
+        self._numbers = itertools.count(1)
+
+    def call_function(
+        self,
+        name: str,
+        args: Sequence[Any],
+        keywords: Mapping[str, Any] | None = None,
+        *,
+        options: Options = DEFAULTS,
+        response_key: str = "",
+        consistency: str = "normal",
+        timeout_s: float,
+        register: Register | None = None,
+        items: Items | None = None,
+        function: bytes = b"",
+        in_position: Sequence[str] = (),
+        enqueues: bool = False,
+    ) -> Future[Any]:
+        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`, for
+        `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`.
+
+        Raises BadMessageError, NotRunningError.
+        """
+        future = self._future(_function_named(name), response_key, options)
+        header = self._headers.of(name, False, options, consistency, function)
+        call = OpenCall(future, header, b"", timeout_s, register)
+        if response_key:
+            call.change_header(result_key=response_key)
+        if keywords and len(in_position) < len(keywords):
+            self._peer.require(Feature.KEYWORDS, future.what)
+        given: bytes | Given | None = None if keywords or options.key else small_arguments(args)
+        if given is None:
+            call.dependencies = ArgumentDependencies()
+            shares = self._large_values.may_use_files(options, bool(future.key))
+            given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
+        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options, items)
+
+    def call_many(
+        self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
+        timeout_s: float, register: Register | None, function: bytes,
+    ) -> list[Future[Any]] | None:  # fmt: skip
+        """As `call_function` for each item, but faster. Returns None, and makes no call, unless all arguments
+        are small, and the calls differ in nothing else."""
+        if options.key is not None or spans.are_on() or nesting.held_locks():
+            return None
+        given = [each for each in map(small_arguments, items) if each is not None]
+        if len(given) < len(items):
+            return None
+        header = self._headers.of(name, False, options, consistency, function)
+        what, prefix, links = _function_named(name), self._prefix(options), self._futures.links
+        ids = [f"{prefix}-{next(self._numbers)}" for _ in given]
+        futures: list[Future[Any]] = [
+            Future(what, id, key, *links) for id, key in zip(ids, self._peer.result_keys(ids), strict=True)
+        ]
+        calls = [
+            OpenCall(future, header, arguments, timeout_s, register)
+            for future, arguments in zip(futures, given, strict=True)
+        ]
+        context = contextvars.copy_context() if self._headers.shows_prints else None
+        for call in calls:
+            call.options, call.context = options, context
+        if not self._leaving.is_planned:
+            self._leaving.plan()
+        if options.detached:
+            self._name_needs(self.program_of_jobs(), name)
+        self._sender.send_many(calls)
+        return futures
+
+    def call_dag(
+        self,
+        name: str,
+        args: Mapping[str, Sequence[Any]],
+        continuation: Continuation | None = None,
+        *,
+        options: Options = DEFAULTS,
+        output_key: str = "",
+        consistency: str = "normal",
+        client_id: str = "",
+        timeout_s: float,
+        register: Register | None = None,
+        enqueues: bool = False,
+    ) -> Future[Any]:
+        """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same."""
+        future = self._future(f"DAG {title(check_name('a DAG', name))!r}", output_key, options)
+        header = self._headers.of(name, True, options, consistency, b"")
+        call = OpenCall(future, header, b"", timeout_s, register)
+        call.dependencies = ArgumentDependencies()
+        if output_key or client_id:
+            call.change_header(result_key=output_key, client_id=client_id)
+        following = cb.DagCall()
+        if continuation is not None:
+            following = cb.DagCall(
+                output_key=output_key, client_id=client_id, consistency=check_consistency(consistency),
+                depth=nesting.depth_of_calls(), reply_to=self._channel.reply_to,
+            )  # fmt: skip
+        shares = continuation is None and self._large_values.may_use_files(options, bool(future.key))
+        given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
+        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
+
+    def send(
+        self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
+        items: Items | None = None, wants_result: bool = True,
+    ) -> Future[Any]:  # fmt: skip
+        """Make a call whose arguments are a message already, and whose result is JSON if that says so.
+
+        The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. Raises
+        NotRunningError.
+        """
+        is_dag = isinstance(message, cb.DagCall)
+        future = self._future(f"{'DAG' if is_dag else 'function'} {title(message.name)!r}", "", options)
+        header = self._headers.of(message.name, is_dag, options, "normal", b"")
+        call = OpenCall(future, header, b"", timeout_s, None)
+        call.change_header(as_json=message.as_json, traceparent=message.traceparent)
+        call.waits_for_room, call.wants_result = False, wants_result
+        given = message if isinstance(message, cb.DagCall) else message.arguments
+        return self._start(call, given, options, items, has_span=bool(message.traceparent))
+
+    def _prefix(self, options: Options) -> str:
+        """Return the start of a call's id."""
+        program = nesting.program_of_calls()
+        prefix = f"{program}-{self._program}" if program else self._program
+        if options.detached or options.key is not None:  # other programs may wait for a result with a key
+            prefix = detached(prefix)
+        return prefix
+
+    def _future(self, what: str, key: str, options: Options) -> Future[Any]:
+        id = f"{self._prefix(options)}-{next(self._numbers)}"
+        return Future(what, id, key or self._peer.result_key(id), *self._futures.links)
+
+    def _start(
+        self, call: OpenCall, given: bytes | Given, options: Options, items: Items | None = None, *,
+        has_span: bool = False,
+    ) -> Future[Any]:  # fmt: skip
+        """Add a call to the table, and send it."""
+        self._channel.batches.wait_for_room()
+        future = call.future
+        if options is not DEFAULTS:
+            call.options = options
+        if items is not None:
+            self._add_stream(call, items)
+        if spans.are_on() and not has_span:
+            call.change_header(traceparent=spans.of_call(future.what, future))
+        if self._headers.shows_prints:
+            call.context = contextvars.copy_context()
+        if nesting.home is not None:
+            self._add_outer_locks(call)
+        self._table.unfinished[future] = call
+        if not self._leaving.is_planned:
+            self._leaving.plan()
+        try:
+            if call.dependencies.futures and not isinstance(given, bytes):
+                self._peer.send_with_futures(call, given, self._table, self._send)
+            else:
+                self._send(call, given)
+        except BaseException:
+            self._table.unfinished.pop(future, None)
+            raise
+        return future
+
+    def _add_stream(self, call: OpenCall, items: Items) -> None:
+        what = call.future.what
+        self._peer.require(Feature.STREAMS, what)
+        if call.options.key is not None or call.options.detached:
+            raise BadMessageError(
+                f"{what}: a call with key or detached has no stream; call it for a list of all items"
+            )
+        call.items = items
+        call.change_header(stream=True)
+        closed = CallCancelledError(f"{what} was stopped, because its client was closed")
+        items.begin(call.future, partial(self._table.fail, call, closed), self._channel.batches.send)
+
+    def _add_outer_locks(self, call: OpenCall) -> None:
+        """Note the locks of the function that makes a call."""
+        if not (held := nesting.held_locks()):
+            return
+        needed = [each.locks for each in call.dependencies.futures.values()]
+        call.future.locks = frozenset([call.options.lock or ""]).union(*needed).intersection(held)
+        call.future.stays_open = partial(self._futures.stays_open, call.timeout_s)
+        if not call.options.detached:
+            call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
+
+    def _send(self, call: OpenCall, given: bytes | Given) -> None:
+        call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
+        if call.options.detached:
+            self._name_needs(call.future.id[:ID_LENGTH], header_of(call.header).name)
+        self._sender.send(call)
+
+    def _serialized(self, call: OpenCall, given: Given) -> bytes:
+        """Return a call's arguments, and add to its header what the scheduler has to know of them."""
+        by_function = arguments_in(given)
+        if isinstance(given, cb.DagCall) and given.HasField("continuation"):
+            call.change_header(continuation=given.continuation)
+            given.ClearField("continuation")
+        if call.options.key is not None:
+            hash_arguments(by_function.values())
+            has_fingerprint = bool(call.options.fingerprint)
+            call.change_header(arguments_hash=original_messages.hash_of(by_function, has_fingerprint))
+        if any(value.shared for arguments in by_function.values() for value in arguments.values):
+            self._large_values.serve()
+            call.has_files = True
+            call.change_header(has_files=True, origin=self._large_values.origin)
+        serialized = given.SerializeToString()
+        call.future.argument_bytes = len(serialized) + call.dependencies.size
+        return serialized
+
+    # --- jobs ---
+
+    def program_of_jobs(self) -> str:
+        """Return the program with whose id the jobs of this thread begin."""
+        return detached(nesting.program_of_calls() or self._program)
+
+    def _name_needs(self, program: str, function: str) -> None:
+        if self._peer.has(Feature.JOBS):
+            self._needs.send(program, function)
+
+    def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
+        """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
+        call.wants_result = False
+        inputs.only_jobs(call.dependencies, self._table.sent)
+        accepted = self._start(call, given, options)
+        locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
+        if self._connection.is_in_callback():
+            self._connection._is_done(accepted, math.inf)
+        future = self._finder.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
+        future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
+        return future
+
+
+@lru_cache(maxsize=1024)
+def _function_named(name: str) -> str:
+    return f"function {title(check_name('a function', name))!r}"

@@ -1,0 +1,129 @@
+"""The calls of one client: makes the parts, passes events between them, and offers what others use."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from ray_sched.client.calls.headers import Headers
+from ray_sched.client.calls.job_calls import JobNeeds
+from ray_sched.client.calls.large_results import LargeResults
+from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.calls.making import CallMaker
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.future import Future
+from ray_sched.client.in_flight.channel import Events
+from ray_sched.client.in_flight.finding import Finder
+from ray_sched.client.in_flight.futures import Futures
+from ray_sched.client.in_flight.leaving import Leaving
+from ray_sched.client.in_flight.receiving import Receiver
+from ray_sched.client.in_flight.sending import Sender
+from ray_sched.client.in_flight.stored_results import StoredResults
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.in_program import retry
+from ray_sched.client.streams import Items
+from ray_sched.core.calls.programs import ID_LENGTH
+from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
+
+
+class Calls:
+    """Thread-safe.
+
+    Args:
+        shows_prints: Show what functions print.
+        is_for_server: See `Batches`.
+        program: The id of the program. Default: a new one.
+        renewals: Those of the parent process, after a fork.
+        keys_in_use: See `JobNeeds`.
+        before_exit: See `Leaving`.
+    """
+
+    def __init__(
+        self,
+        contact: Contact,
+        *,
+        shows_prints: bool = False,
+        is_for_server: bool = False,
+        program: str = "",
+        renewals: Renewals | None = None,
+        keys_in_use: Callable[[], Iterable[str]] = tuple,
+        before_exit: Callable[[], None] = lambda: None,
+    ) -> None:
+        connection, kvs, peer = contact.connection, contact.kvs, contact.peer
+        self._connection = connection
+        self.program = program or uuid.uuid4().hex[:ID_LENGTH]
+        """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
+        self.renewals = Renewals(renewals)
+        self.needs = JobNeeds(connection, keys_in_use)
+        self.table = table = OpenCalls()
+        events = Events(self._on_refused, self._on_stored, self._on_new_stream)
+        self.channel = channel = peer.channel_type(
+            connection, table, events, self.program, reports=contact.is_program, is_for_server=is_for_server
+        )
+        is_near = peer.is_near(connection)
+        self.large_values = LargeValues(is_near, peer.ip_for_files(contact.open_ip))
+        self.large_results = LargeResults(
+            connection, kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
+        )
+        stored = StoredResults(connection, kvs)
+        self.sender = sender = Sender(connection, table, channel, self.renewals, self.large_results)
+        self._receiver = receiver = Receiver(
+            connection, table, channel, sender, stored, self.large_values, self.large_results,
+            partial(retry, sender),
+        )  # fmt: skip
+        futures = Futures(connection, table, channel, receiver)
+        self.finder = Finder(
+            connection, table, channel, sender, receiver, futures, stored, self.large_results
+        )
+        self._leaving = Leaving(connection, table, channel, sender, before_exit)
+        common = pb.CallHeader(caller=channel.caller, stay_bytes=peer.stay_bytes(is_near))
+        headers = Headers(connection, self.large_values, common, peer.check_options, shows_prints)
+        maker = CallMaker(
+            self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
+            self._leaving, self.needs, self.large_values,
+        )  # fmt: skip
+        connection.on_result, connection.on_failure = receiver.on_message, table.fail_sent
+
+        self.call_function = maker.call_function
+        self.call_many = maker.call_many
+        self.call_dag = maker.call_dag
+        self.send = maker.send
+        self.program_of_jobs = maker.program_of_jobs
+        self.cancel = futures.cancel
+        self.cancel_all = futures.cancel_all
+        self.find = self.finder.find
+        self.future_of_job = self.finder.future_of_job
+        self.close_streams = self._leaving.close_streams
+        self.keep_in_touch = channel.keep_in_touch
+        self.batches = channel.batches
+
+    def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        self.sender.on_refused(call, reply)
+
+    def _on_stored(self, call: OpenCall, key: str) -> None:
+        self._receiver.wait_for_key(call, key)
+
+    def _on_new_stream(self) -> None:
+        self.finder.resume_all()
+
+    def new_items(self) -> Items:
+        return Items(self._connection)
+
+    def unfinished(self) -> list[Future[Any]]:
+        """Return the futures of this client's calls that are not done, without delayed jobs."""
+        calls = self.table.unfinished.copy()
+        return [future for future, call in calls.items() if not call.options.is_delayed]
+
+    def close(self, *, ends_group: bool = False) -> None:
+        """End all unfinished calls with NotRunningError. In the group they go on, unless that ends, too."""
+        self._leaving.close_streams()
+        self._leaving.leave(waits_for_room=False)
+        self.large_values.close()
+        self.large_results.close(ends_group)
+        self.channel.say_goodbye()
+        for call in [*self.table.unfinished.values(), *self.table.sent.values()]:
+            self.table.fail(call, NotRunningError("the client was closed before the result came"))

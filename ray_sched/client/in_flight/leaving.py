@@ -1,0 +1,103 @@
+"""Leaves a client's calls to the scheduler, at `close` or at the end of the program."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final
+
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.in_flight.sending import Sender
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.presence import at_exit, ends_normally
+from ray_sched.config import SchedulerConfig
+from ray_sched.errors import RaySchedError
+from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+
+PAUSE_S: Final = 0.05
+FOR_EVER_S: Final = 1e9
+
+
+class Leaving:
+    """`before_exit` is called at a normal end of the program, and may still make calls."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        sender: Sender,
+        before_exit: Callable[[], None],
+    ) -> None:
+        self.is_planned = False
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._sender = sender
+        self._before_exit = before_exit
+
+    def plan(self) -> None:
+        """Prepare for the end of the program, before its first call."""
+        self.is_planned = True
+        self._channel.keep_in_touch()  # it says goodbye at the exit, which has to come last
+        at_exit(self._on_exit)
+
+    def close_streams(self) -> None:
+        for call in [*self._table.unfinished.values()]:
+            if call.items is not None:
+                call.items.close()
+
+    def _on_exit(self) -> None:
+        if ends_normally() and not self._connection.is_closed:
+            self._before_exit()
+            self.close_streams()
+            while self._wait_for_unsent():  # the scheduler may refuse a call, which then waits here
+                pass
+        else:
+            self.leave(waits_for_room=True)
+
+    def _wait_for_unsent(self) -> bool:
+        """Send the calls that wait here for their arguments. Returns whether some do so again."""
+        for call in [*self._table.unfinished.values()]:
+            while not call.sent_at and not call.future.done(PAUSE_S):
+                pass
+        self.leave(waits_for_room=True)
+        are_all_sent = all(call.sent_at for call in [*self._table.unfinished.values()])
+        return not self._connection.is_closed and not are_all_sent
+
+    def leave(self, *, waits_for_room: bool) -> None:
+        """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""
+        self._channel.batches.send()
+        with_files = self._replace_files()
+        self._wait_until_accepted(waits_for_room)
+        for call in with_files:
+            reading_s = call.timeout_s + call.dependencies.size / SLOWEST_BYTES_PER_S
+            call.future.done(FOR_EVER_S if waits_for_room else reading_s)
+
+    def _replace_files(self) -> list[OpenCall]:
+        """Send arguments in place of files. Return the calls whose arguments are too large for that."""
+        with_files: list[OpenCall] = []
+
+        def replace(call: OpenCall) -> None:
+            self._sender.replace_files(call, lambda refusal: with_files.append(call))
+            self._channel.confirm(call.timeout_s + len(call.arguments) / SLOWEST_BYTES_PER_S)
+
+        for call in [each for each in [*self._table.sent.values()] if each.has_files]:
+            if call.dependencies.size >= SchedulerConfig.max_message_bytes:
+                with_files.append(call)
+            else:
+                with contextlib.suppress(RaySchedError, OSError):
+                    replace(call)
+        return with_files
+
+    def _wait_until_accepted(self, waits_for_room: bool) -> None:
+        calls = (self._table.unfinished if waits_for_room else self._table.sent).values()
+        while unaccepted := [call for call in [*calls] if call.sent_at and not call.is_accepted]:
+            if self._connection.is_closed or self._connection.is_in_callback():
+                break
+            size = sum(len(call.arguments) for call in unaccepted)
+            self._channel.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
+            if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
+                time.sleep(PAUSE_S)

@@ -1,0 +1,180 @@
+"""Takes the scheduler's answers, and ends the futures with them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from ray_sched.client.calls.large_results import LargeResults
+from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.printed_lines import PrintedLines
+from ray_sched.client.future import LargeResult
+from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.in_flight.sending import Sender
+from ray_sched.client.in_flight.stored_results import StoredResults
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import error_in
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+from ray_sched.wire.message_types import ANSWERS
+
+_ANSWERS: Final = ANSWERS.decode()
+
+
+class Receiver:
+    """Thread-safe. `retry` gets a call and an error that only the store has seen. It returns whether it
+    makes the call again."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        sender: Sender,
+        stored: StoredResults,
+        large_values: LargeValues,
+        large_results: LargeResults,
+        retry: Callable[[OpenCall, cb.Value, RefusedError], bool],
+    ) -> None:
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._sender = sender
+        self._stored = stored
+        self._large_values = large_values
+        self._large_results = large_results
+        self._retry = retry
+
+    def on_message(self, kind: str, body: bytes) -> None:
+        if kind != _ANSWERS or (answers := self._channel.answers.take(body)) is None:
+            return
+        self._on_answers(deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True)))
+
+    def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        try:
+            while progress:
+                each = progress.popleft()
+                if (call := self._table.sent.get(each.id)) is not None:
+                    try:
+                        _on_progress(call, each.progress)
+                    except Exception as error:
+                        self._table.fail(call, error)
+            self._on_results(results)
+        except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
+            self._connection.call_later(0.0, partial(self._on_answers, progress, results))
+            raise
+        self._channel.answers.on_taken()
+
+    def _on_results(self, results: deque[tuple[str, bytes]]) -> None:
+        table, sent = self._table, self._table.sent
+        while results:
+            id, answer = results[0]
+            if (call := sent.get(id)) is None:
+                if answer_forms.is_blob(answer):
+                    self._large_results.release(id)
+                results.popleft()
+                continue
+            try:
+                if call.held is None and answer_forms.is_result(answer) and not _may_be_error(answer):
+                    table.finish(call, answer)
+                else:
+                    self._on_answer(call, answer)
+            except Exception as error:
+                table.fail(call, error)
+            except BaseException:
+                if call.is_own and not call.future.has_ended():  # it may have been removed already
+                    table.unfinished[call.future] = sent[id] = call
+                raise
+            results.popleft()
+
+    def _on_answer(self, call: OpenCall, answer: bytes) -> None:
+        call.is_accepted = True
+        if answer_forms.is_result(answer):
+            self.deliver(call, answer)
+        elif answer_forms.is_blob(answer):
+            id = call.future.id
+            self.deliver(call, self._large_results.held.get(id) or self._large_results.add(id, answer))
+        elif answer == answer_forms.RESEND:
+            self._large_values.use_messages()
+            self._sender.replace_files(call, partial(self._on_not_replaced, call))
+        elif (place := answer_forms.at_key(answer)).is_there:
+            self._table.finish(call, partial(self._stored.read, place.key))
+        else:
+            self.wait_for_key(call, place.key)
+
+    def _on_not_replaced(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        try:
+            response_in(reply, f"call {call.future.what}")
+        except RaySchedError as error:
+            self._table.fail(call, error)
+            with contextlib.suppress(RaySchedError):
+                self._channel.cancel([call.future.id], pb.Cancellation.WAITING, call.timeout_s)
+
+    def wait_for_key(self, call: OpenCall, key: str) -> None:
+        """End a call when the store has a value at this key."""
+        id = call.future.id
+
+        def is_wanted() -> bool:
+            return self._table.sent.get(id) is call
+
+        def on_read(result: Lattice | RaySchedError) -> None:
+            if not is_wanted():
+                return
+            if isinstance(result, RaySchedError):
+                self._table.fail(call, result)
+                return
+            try:
+                self.deliver(call, result)
+            except Exception as error:
+                self._table.fail(call, error)
+
+        self._stored.wait_for(key, is_wanted, on_read)
+
+    def deliver(self, call: OpenCall, result: bytes | Lattice | LargeResult) -> None:
+        """End a call with a result, unless that says that it has to be made again."""
+        if (held := call.held) is not None:
+            held.append(result)
+        elif not isinstance(result, LargeResult):
+            if not self._makes_again(call, result):
+                self._table.finish(call, result)
+        elif call.future.has_callbacks:
+            self._large_results.run_callbacks(partial(self._table.finish, call, result))
+        else:
+            self._table.finish(call, result)
+
+    def _makes_again(self, call: OpenCall, result: bytes | Lattice) -> bool:
+        try:
+            raw = result if isinstance(result, bytes) else payload_of(result)
+            value = parse(cb.Value, raw if _may_be_error(raw) else b"")
+            refused = error_in(value)
+            if refused is None:
+                return False
+            if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
+                return True
+            return not isinstance(result, bytes) and self._retry(call, value, refused)
+        except BadMessageError:  # the future reports it
+            return False
+
+
+def _on_progress(call: OpenCall, progress: cb.Progress) -> None:
+    call.is_accepted = True  # or a group that has lost the call would get it again
+    if progress.HasField("item"):
+        if call.items is not None:
+            call.items.add(progress)
+    elif call.context is not None:
+        call.printed = call.printed or {}
+        call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
+
+
+def _may_be_error(result: bytes) -> bool:
+    return result.find(b"ERROR", 0, 64) >= 0

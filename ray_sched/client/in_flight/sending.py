@@ -1,0 +1,222 @@
+"""Sends calls that have their headers and arguments.
+
+The scheduler owns a call once it has accepted it. A client sends a call again only if it was not accepted, or
+could not run because the group was started anew and lacks its function.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+
+from ray_sched.client.calls import inputs
+from ray_sched.client.calls.arguments import without_files
+from ray_sched.client.calls.large_results import LargeResults
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.core.calls.call import header_of
+from ray_sched.errors import (
+    NoSuchDagError,
+    NoSuchLimitError,
+    QueueFullError,
+    RaySchedError,
+    TimedOutError,
+    UnknownInputError,
+)
+from ray_sched.wire.codec import RETRY_AFTER_MS
+
+
+class Sender:
+    """Thread-safe."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        renewals: Renewals,
+        large_results: LargeResults,
+    ) -> None:
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._renewals = renewals
+        self._large_results = large_results
+
+    def send(self, call: OpenCall) -> None:
+        """Send a call, unless it was cancelled. Raises NotRunningError."""
+        future, table = call.future, self._table
+        if future not in table.unfinished:
+            return
+        if call.dependencies.futures and not self._has_inputs(call):
+            return
+        if not call.wants_result:
+            self._hand_over(call)
+            return
+        call.sent_at, call.is_accepted = time.monotonic(), False
+        table.sent[future.id] = call
+        try:
+            self._channel.send(call)
+        except BaseException:
+            table.sent.pop(future.id, None)
+            raise
+
+    def send_many(self, calls: list[OpenCall]) -> None:
+        """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
+        now, table = time.monotonic(), self._table
+        for call in calls:
+            call.sent_at = now
+            table.unfinished[call.future] = table.sent[call.future.id] = call
+        try:
+            self._channel.send_many(calls, now)
+        except BaseException:
+            for call in calls:
+                table.remove(call)
+            raise
+
+    def _has_inputs(self, call: OpenCall) -> bool:
+        """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
+        needs = call.dependencies
+        found = inputs.split(needs, self._table.sent, self._large_results)
+        if found is None:
+            call.sent_at = 0.0
+            fail = partial(self._table.fail, call)
+            inputs.when_done(needs, call.future.what, partial(self._resolve, call), fail)
+            return False
+        call.inputs, results = found
+        call.arguments += results
+        return True
+
+    def _resolve(self, call: OpenCall) -> None:
+        """Send a call whose futures are done, with those results that the scheduler may not have."""
+        call.inputs, results = inputs.resolved(call.dependencies, self._large_results)
+        call.arguments += results
+        self.send(call)
+
+    def _hand_over(self, call: OpenCall) -> None:
+        """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
+        call, if it has the same key. Raises NotRunningError."""
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            try:
+                id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
+            except RaySchedError as error:
+                if not self._mend(call, error):
+                    self._table.fail(call, error)
+            else:
+                self._table.finish(call, id.encode())
+
+        if call.inputs:  # they may wait for their message
+            self._channel.batches.send()
+        self._channel.batches.send_alone(call, on_reply)
+
+    def replace_files(
+        self, call: OpenCall, on_refused: Callable[[list[bytes] | RaySchedError], None]
+    ) -> None:
+        """Give the scheduler arguments for a call that need no files. Raises RaySchedError, OSError."""
+        if call.has_files:
+            call.arguments, call.has_files = without_files(header_of(call.header), call.arguments), False
+        self._channel.batches.replace_arguments(call, on_refused)
+
+    # --- sending again ---
+
+    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """The scheduler has refused a call, or has not replied."""
+        if self._table.sent.get(call.future.id) is not call:
+            return
+        if isinstance(reply, TimedOutError) and _was_resumed(call):
+            return
+        try:
+            response_in(reply, f"call {call.future.what}")
+        except RaySchedError as error:
+            if isinstance(error, QueueFullError) and call.waits_for_room:
+                self.send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
+                return
+            is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
+            if not is_renewed and not self._mend(call, error):
+                self._table.fail(call, error)
+
+    def _mend(self, call: OpenCall, error: RaySchedError) -> bool:
+        """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
+        if isinstance(error, NoSuchLimitError):
+            return self._renew_limit(call)
+        if isinstance(error, UnknownInputError) and call.dependencies.futures:
+            call.dependencies.refusals += 1
+            call.dependencies.must_wait = True
+            self.send_later(call, 0.0)
+            return True
+        return False
+
+    def send_again(self, call: OpenCall) -> None:
+        """Send a call now that the scheduler may have: it accepts an id, and a key, only once."""
+        try:
+            self.send(call)
+            self._channel.batches.send()  # before any confirmation, after which it would forget the id
+        except RaySchedError as error:
+            self._table.fail(call, error)
+
+    def send_later(self, call: OpenCall, delay_s: float, *, is_new: bool = False) -> None:
+        """Send a call again. If it `is_new`, the scheduler has ended it before, and it needs another id."""
+        future = call.future
+        self._table.sent.pop(future.id, None)
+        call.is_accepted = False
+        if is_new:
+            first, _, count = future.id.partition(".")
+            id = f"{first}.{int(count or 0) + 1}"
+            future.id, future.key = id, id if future.key == future.id else future.key
+            call.change_header(repetition=call.failures)
+
+        def send() -> None:
+            try:
+                self.send(call)
+            except RaySchedError as error:
+                self._table.fail(call, error)
+
+        self._connection.call_later(delay_s, send)
+
+    def renew(self, call: OpenCall, *, is_new: bool) -> bool:
+        """Register the call's function or DAG again, and then send the call. Return False if that is not
+        possible."""
+        register = call.register
+        if register is None and call.is_own:
+            register = self._renewals.by_name.get(header_of(call.header).name)
+        if register is None or call.is_renewed:
+            return False
+        call.is_renewed = True
+        if call.dependencies.futures:  # they may be renewed, too, and get other ids
+            call.dependencies.must_wait = True
+        self._table.sent.pop(call.future.id, None)
+        self._renewals.begin(call.sent_at)
+
+        def renew() -> None:
+            try:
+                register()
+            except Exception as error:  # for example, the function refers to what cannot be pickled by now
+                self._table.fail(call, error)
+            else:
+                self.send_later(call, 0.0, is_new=is_new)
+
+        # This thread receives the replies to the registration.
+        threading.Thread(target=renew, name="renew", daemon=True).start()
+        return True
+
+    def _renew_limit(self, call: OpenCall) -> bool:
+        """Create a limit of this client again for a group that was started anew, and then send the call."""
+        message = self._renewals.limits.get(call.options.limit or "")
+        if message is None or call.has_renewed_limit:
+            return False
+        call.has_renewed_limit = True
+        self._channel.set_limit(message)
+        self.send_again(call)
+        return True
+
+
+def _was_resumed(call: OpenCall) -> bool:
+    """Return whether a call without a reply was found, or sent again, after a restart of the scheduler."""
+    return call.is_accepted or time.monotonic() < call.sent_at + call.timeout_s

@@ -1,0 +1,38 @@
+"""What `connect` has opened and found out."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.connection import Connection
+from ray_sched.errors import NotRunningError
+from ray_sched.kvs.client import KvsClient
+
+
+@dataclass(frozen=True)
+class Contact:
+    connection: Connection
+    kvs: KvsClient
+    peer: Peer
+    open_ip: str = ""
+    """The address of this machine, if it and the executors can connect to each other without keys."""
+    is_program: bool = False
+    """Whether the calls are this program's own. On an executor or in an actor, they belong to others."""
+    again: Callable[[float], Contact] | None = None
+    """Connects to the same group again, within a time."""
+
+    def reopen(self, timeout_s: float) -> Contact:
+        """Return another contact with the same group. Raises NotRunningError."""
+        if self.again is None:
+            raise NotRunningError("the client is closed: connect again")
+        return self.again(timeout_s)
+
+    @contextlib.contextmanager
+    def reopened(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:
+        """As `reopen`, for a `with` block."""
+        other = self.reopen(timeout_s)
+        with contextlib.closing(other.kvs), contextlib.closing(other.connection):
+            yield other.connection, other.kvs

@@ -1,0 +1,78 @@
+"""What a program does in the scheduler's place: it waits for the inputs of calls, and retries calls.
+
+Original executors read no inputs, so their calls are sent with the values. They store a result without
+telling anybody, so no scheduler sees their errors. They may also join a group after a client connects.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from typing import Any
+
+from ray_sched.client.calls import inputs
+from ray_sched.client.calls.arguments import Given, arguments_in, put_nested_results
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.future import Future
+from ray_sched.client.in_flight.sending import Sender
+from ray_sched.core.owner.attempts import pause_s
+from ray_sched.errors import ExecutionError, RefusedError
+from ray_sched.runtime import placeholders
+from ray_sched.runtime.remote_errors import error_of
+from ray_sched.serialization.values import from_value
+from ray_sched.wire import cloudburst_pb2 as cb
+
+
+def send_with_values(
+    call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+) -> None:
+    """Send a call when the futures among its arguments are done, with their results in their places."""
+    needs = call.dependencies
+
+    def on_done() -> None:
+        futures, needs.futures = needs.futures, {}
+        _put_results(given, futures, needs.by_name)
+        send(call, given)
+
+    inputs.when_done(needs, call.future.what, on_done, partial(table.fail, call))
+
+
+def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:
+    """Put results into a call's message in the places of their futures."""
+    results = {name: inputs.value_of(future) for name, future in futures.items()}
+    while True:
+        for arguments in arguments_in(given).values():
+            with placeholders.using(placeholders.reading, cache(lambda name: from_value(results[name]))):
+                put_nested_results(arguments, by_name)
+            for value in arguments.values:
+                if value.input:
+                    value.CopyFrom(results[value.input])
+                    value.whole = True
+        if not isinstance(given, cb.DagCall) or not given.HasField("continuation"):
+            return
+        given = given.continuation.call
+
+
+def retry(sender: Sender, call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
+    """Make a call again after an error that no scheduler has seen, if it may be. Return whether it is."""
+    has_own_key = call.future.key not in (None, call.future.id)  # it would keep this error
+    if has_own_key or not may_retry(call, value, refused):
+        return False
+    call.failures += 1
+    sender.send_later(call, pause_s(call.failures, random), is_new=True)
+    return True
+
+
+def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
+    """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
+    cause = value.error.cause
+    if (
+        value.error.is_final
+        or call.failures >= call.options.retries
+        or not isinstance(refused, ExecutionError)
+    ):
+        return False
+    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
+        return cause == cb.RemoteError.EXECUTOR_DIED
+    return isinstance(error_of(value, refused, call.future.what, ""), call.options.retry_on)

@@ -1,0 +1,204 @@
+"""The adapter for groups with original programs, for earlier versions, and for original schedulers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from ray_sched.client.calls.arguments import Given
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.in_flight.answer_stream import AnswerStream
+from ray_sched.client.in_flight.batches import Batches
+from ray_sched.client.in_flight.channel import Channel, Events
+from ray_sched.client.options import NAMES
+from ray_sched.client.peers import in_program
+from ray_sched.client.peers.peer import Feature, Peer
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.code import sources
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import header_of
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import ports
+from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OPTIONS, OWNS_CALLS, TAKES_INPUTS
+from ray_sched.wire.versions import ONLY_OURS
+
+ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
+"""The client retries by itself. An original scheduler has no queue to order, and keeps every result."""
+FIRST_OPTIONS: Final = (*ORIGINAL_OPTIONS, "time_limit_s", "key", "executor")
+JOB_OPTIONS: Final = (*FIRST_OPTIONS, "delay_s", "at", "limit", "lock")
+"""Those of the groups that do not name their options."""
+
+_ORIGINAL_LACKS: Final = {
+    Feature.JOBS: "has no jobs, schedules or limits: use `ray-sched up`",
+    Feature.KEYWORDS: "takes no keyword arguments",
+    Feature.KINDS: "knows no kind of executor but gpu",
+    Feature.SETTINGS: "knows neither batch_size nor setup; use DagFunction(batching=True), or a class with a "
+    "`run` method",
+    Feature.STREAMS: "has no stream; call it for a list of all items",
+}
+
+
+def peer_of(about: str) -> Peer:
+    """Return the peer for what a scheduler says about itself. An original one says nothing."""
+    words = about.split()
+    if OWNS_CALLS not in words:
+        return OriginalPeer()
+    named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
+    if named and ONLY_OURS in words:
+        return Peer(named[0], is_durable=DURABLE in words)
+    unnamed = JOB_OPTIONS if HAS_JOBS in words else FIRST_OPTIONS
+    return OlderPeer(named[0] if named else unnamed, words)
+
+
+def own_peer(*, is_durable: bool = False) -> Peer:
+    """Return the peer for an actor of a group. It starts before any executor, and original ones may come."""
+    return OlderPeer(NAMES, [HAS_JOBS, DURABLE] if is_durable else [HAS_JOBS])
+
+
+class OlderPeer(Peer):
+    """Our scheduler, of an earlier version or with original programs. `words` are those of its greeting."""
+
+    def __init__(self, options: Collection[str], words: Collection[str]) -> None:
+        super().__init__(options, is_durable=DURABLE in words)
+        self.splits_code = self._has_only_ours = ONLY_OURS in words
+        self._words = words
+
+    def why_not(self, feature: Feature) -> str:
+        if feature is Feature.JOBS and HAS_JOBS not in self._words:
+            return "this group has an earlier version of ray_sched: upgrade it for jobs"
+        return ""
+
+    def stay_bytes(self, is_near: bool) -> int:
+        return super().stay_bytes(is_near) if is_near or self._has_only_ours else 0
+
+    def ip_for_files(self, open_ip: str) -> str:
+        return open_ip if self._has_only_ours else ""
+
+    def send_with_futures(
+        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+    ) -> None:
+        if self._has_only_ours or (TAKES_INPUTS in self._words and not _has_dag(call, table)):
+            super().send_with_futures(call, given, table, send)
+        else:
+            in_program.send_with_values(call, given, table, send)
+
+
+def _has_dag(call: OpenCall, table: OpenCalls) -> bool:
+    """Return whether a call or one of its open inputs is that of a DAG, which original executors may hold."""
+    calls = [call, *map(table.unfinished.get, call.dependencies.futures.values())]
+    return any(each is not None and header_of(each.header).is_dag for each in calls)
+
+
+class OriginalChannel(Channel):
+    """An original scheduler takes one call in each request, and then forgets it. Results are in the store."""
+
+    def __init__(
+        self, connection: Connection, table: OpenCalls, events: Events, program: str, *, reports: bool,
+        is_for_server: bool,
+    ) -> None:  # fmt: skip
+        self.caller = ""
+        self.batches = Batches(connection, events.on_refused, is_for_server)
+        """Stays empty."""
+        self.answers = _NoAnswers(connection, "", table.sent, events.on_new_stream, table.fail_sent)
+        self._connection = connection
+        self._events = events
+
+    @property
+    def reply_to(self) -> str:
+        return ""
+
+    def send(self, call: OpenCall) -> None:
+        header, what = header_of(call.header), f"call {call.future.what}"
+        key = call.future.key or call.future.id
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            try:
+                response_in(reply, what)
+            except RaySchedError:
+                self._events.on_refused(call, reply)
+            else:
+                call.is_accepted = True
+                self._events.on_stored(call, key)
+
+        if header.is_dag:
+            port, body = ports.DAG_CALL, original_messages.dag_call(header, key, call.arguments)
+        else:
+            port, body = ports.FUNCTION_CALL, original_messages.function_call(header, key, call.arguments)
+        self._connection.send_request(port, [body], what, call.timeout_s, on_reply)
+        self.answers.on_sent(call.sent_at)
+
+    def send_many(self, calls: list[OpenCall], now: float) -> None:
+        for call in calls:
+            self.send(call)
+
+    def can_cancel(self) -> bool:
+        return False
+
+    def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
+        raise BadMessageError("an original scheduler cannot cancel calls")
+
+    def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
+        return ""
+
+    def keep_in_touch(self) -> None:
+        """It knows no programs."""
+
+    def say_goodbye(self) -> None:
+        """It knows no programs."""
+
+
+class _NoAnswers(AnswerStream):
+    """Only checks that the scheduler still replies."""
+
+    def confirm(self, wait_s: float = 0.0) -> None:
+        """A confirmation would crash an original scheduler."""
+
+
+class OriginalPeer(Peer):
+    """A scheduler that speaks only the original protocol: Cloudburst's, or ours of version 0.2."""
+
+    channel_type = OriginalChannel
+    splits_code = False
+
+    def __init__(self) -> None:
+        super().__init__(ORIGINAL_OPTIONS)
+
+    def why_not(self, feature: Feature) -> str:
+        return f"an original scheduler {_ORIGINAL_LACKS[feature]}"
+
+    def _why_not_options(self, names: str) -> str:
+        return f"an original scheduler has no option {names}: use `ray-sched up`"
+
+    def request_parts(self, body: bytes) -> list[bytes]:
+        return [body]  # a second part would crash it
+
+    def needs_archive_in_store(self, name: str) -> bool:
+        return sources.is_archive(name)  # it would list the archive as a function
+
+    def takes_body_from_store(self) -> bool:
+        return False
+
+    def owner_of_dags(self, program: str) -> str:
+        return ""
+
+    def is_near(self, connection: Connection) -> bool:
+        return False
+
+    def stay_bytes(self, is_near: bool) -> int:
+        return 0
+
+    def ip_for_files(self, open_ip: str) -> str:
+        return ""
+
+    def result_key(self, id: str) -> str | None:
+        return id
+
+    def result_keys(self, ids: Sequence[str]) -> Sequence[str | None]:
+        return ids
+
+    def send_with_futures(
+        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+    ) -> None:
+        in_program.send_with_values(call, given, table, send)

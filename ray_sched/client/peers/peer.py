@@ -1,0 +1,124 @@
+"""What a client can do with a group of this version. `older.py` overrides what others do differently."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Sequence
+from typing import ClassVar, Final
+
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.calls.arguments import Given
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.options import NAMES, Options
+from ray_sched.client.peers import in_program
+from ray_sched.client.transport.connection import Connection
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.runtime.remote_errors import title
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import WANTS_REASON
+
+FAR_STAY_BYTES: Final = 1 << 20
+"""A program on another machine gets smaller results at once, unless their calls have inputs: to fetch each of
+them would take a round trip."""
+
+
+class Feature(enum.Enum):
+    """What not every scheduler has."""
+
+    JOBS = enum.auto()
+    KEYWORDS = enum.auto()
+    KINDS = enum.auto()
+    SETTINGS = enum.auto()
+    """`batch_size` and `setup` of a function."""
+    STREAMS = enum.auto()
+
+
+class Peer:
+    """A scheduler, as it was when the client connected.
+
+    Args:
+        options: The names of the options that it knows.
+        is_durable: It keeps jobs on disk.
+    """
+
+    channel_type: ClassVar[type[Channel]] = Channel
+    splits_code = True
+    """Whether all executors load a function from several parts, or from a call's header."""
+
+    def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
+        self.is_durable = is_durable
+        self._options = options
+
+    # --- refusing what it lacks ---
+
+    def why_not(self, feature: Feature) -> str:
+        """Return why it lacks a feature, and what to do; "" if it has it."""
+        return ""
+
+    def has(self, feature: Feature) -> bool:
+        return not self.why_not(feature)
+
+    def require(self, feature: Feature, what: str = "", error: type[RaySchedError] = BadMessageError) -> None:
+        """Raise `error` unless it has a feature. `what` names the call, function or DAG that needs it."""
+        if reason := self.why_not(feature):
+            raise error(f"{what}: {reason}" if what else reason)
+
+    def check_options(self, name: str, options: Options) -> None:
+        """Raise BadMessageError if it would ignore an option of a call."""
+        if unknown := [each for each in options.chosen() if each not in self._options]:
+            raise BadMessageError(f"{title(name)!r}: {self._why_not_options(' or '.join(unknown))}")
+
+    def _why_not_options(self, names: str) -> str:
+        return f"this group has an earlier version of ray_sched, without the option {names}: upgrade it"
+
+    # --- requests ---
+
+    def request_parts(self, body: bytes) -> list[bytes]:
+        """Return the parts of a request of the original protocol."""
+        return [body, WANTS_REASON]
+
+    def needs_archive_in_store(self, name: str) -> bool:
+        """Return whether the function with this name is no function, and must not be registered as one."""
+        return False
+
+    def takes_body_from_store(self) -> bool:
+        """Return whether the message that registers a function may name a key in place of the body."""
+        return True
+
+    def owner_of_dags(self, program: str) -> str:
+        """Return `Dag.program` for an unnamed DAG that ends with this program."""
+        return program
+
+    # --- calls ---
+
+    def is_near(self, connection: Connection) -> bool:
+        """Return whether large arguments can be files of this machine."""
+        return connection.is_near
+
+    def stay_bytes(self, is_near: bool) -> int:
+        """Return `CallHeader.stay_bytes`."""
+        return LARGE_BYTES if is_near else FAR_STAY_BYTES
+
+    def ip_for_files(self, open_ip: str) -> str:
+        """Return the address from which executors fetch large arguments; "" if they do not."""
+        return open_ip
+
+    def result_key(self, id: str) -> str | None:
+        """Return the key of a call's result if the caller names none. None: the result comes in an answer."""
+        return None
+
+    def result_keys(self, ids: Sequence[str]) -> Sequence[str | None]:
+        """As `result_key`, for many calls."""
+        return [None] * len(ids)
+
+    def send_with_futures(
+        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+    ) -> None:
+        """Send a call that has futures among its arguments."""
+        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
+        if call.options.key is not None or is_continued:
+            in_program.send_with_values(call, given, table, send)
+        else:
+            call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)
+            send(call, given)
