@@ -14,6 +14,7 @@ import click
 
 import ray_sched
 from ray_sched.cli.main import main as command_line
+from ray_sched.client.options import DECLARED, Where, options_in
 from ray_sched.cluster.launch import config_loading
 from ray_sched.observe.metrics import METRICS
 
@@ -77,6 +78,20 @@ def metrics() -> Iterator[str]:
     )
 
 
+def options() -> Iterator[str]:
+    places = {Where.HTTP: "[HTTP](http.md#retries-and-keys)", Where.DASK: "[Dask](dask.md#options)"}
+    rows = (
+        [f"`{name}`", option.meaning, ", ".join(places[each] for each in places if each in option.places)]
+        for name, option in DECLARED.items()
+    )
+    yield table(["option", "meaning", "also in"], rows)
+
+
+def options_by_name() -> Iterator[str]:
+    *others, last = (f"`{name}`" for name in options_in(Where.BY_NAME))
+    yield f"A function from `@ray_sched.function` has the {', '.join(others)} and {last} of its decorator."
+
+
 def errors() -> Iterator[str]:
     """All public errors, with what else they are."""
     found = [error for name, error in sorted(vars(ray_sched.errors).items()) if name.endswith("Error")]
@@ -101,5 +116,7 @@ if __name__ == "__main__":
         "commands": commands(command_line),
         "metrics": metrics(),
         "errors": errors(),
+        "call-options": options(),
+        "options-by-name": options_by_name(),
     }.items():
         (folder / f"{name}.md").write_text("\n\n".join(parts) + "\n")

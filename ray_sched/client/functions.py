@@ -173,16 +173,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     def options(self, **changes: Unpack[Changes]) -> RemoteFunction[P, R]:
         """Return the same function with other options for its calls.
 
-        - `retries`: How often a call is repeated after an error, or after its executor died. Default: 0.
-        - `retry_on`: The type of errors after which it is repeated, or a tuple of types. Default: all errors.
-        - `time_limit_s`: The function is stopped after this time. Default: no limit.
-        - `priority`: Waiting calls with a higher number go first. Default: 0.
-        - `key`: Calls with the same key and arguments run once, and share the result for an hour.
-        - `detached`: The calls go on if this program dies, and their results are kept. Default: False.
-        - `executor`: The [kind of executor](kinds.md) that runs the calls. Default: that of the function.
-        - `delay_s`, `at`: The call is a [job](jobs.md) that starts after these seconds, or at this time.
-        - `limit`: The name of a limit for calls at once, or for their rate.
-        - `lock`: Calls with the same lock run one at a time, in order.
+        [Options of calls](options.md) lists them, for example `retries`, `time_limit_s` and `key`.
 
         Raises:
             BadMessageError: A value is not allowed.

@@ -1,26 +1,59 @@
-"""The options of a call: `function.options(retries=3)`."""
+"""The options of a call: `function.options(retries=3)`.
+
+Each option is declared once, as a field of `Options`. The checks, the message, HTTP, OpenAPI, Dask's
+keywords, the actor handle, the names that a group announces and the manual's table follow from that.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from datetime import datetime, timezone
+import enum
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime
 from functools import cached_property
-from typing import Any, Final, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
+from ray_sched.client.calls.option_values import Errors, Flag, Name, Number, Time, Values
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 
+T = TypeVar("T")
+
 OF_FUNCTIONS: Final = "ray_sched/options/"
 """With a name: the key of the `CallOptions` that `@ray_sched.function` has given that function."""
 
 MAX_DELAY_S: Final = 1e9
-_LAST_S: Final = datetime(9999, 1, 1, tzinfo=timezone.utc).timestamp()
+
+
+class Where(enum.Flag):
+    """Where an option can be given, besides `options`, the decorator and the actor handle."""
+
+    NOWHERE = 0
+    HTTP = enum.auto()
+    """As a parameter of a request."""
+    DASK = enum.auto()
+    """As a keyword of `compute`."""
+    BY_NAME = enum.auto()
+    """Callers that know only a function's name get the option from its decorator."""
+    ALL = HTTP | DASK | BY_NAME
+
+
+class Option(NamedTuple):
+    values: Values
+    wire_name: str
+    """Its field of `CallOptions`."""
+    places: Where
+    meaning: str
+    """For the manual. OpenAPI gets the first sentence."""
+
+
+def _option(default: T, values: Values, wire_name: str, places: Where, meaning: str) -> T:
+    return field(default=default, metadata={"option": Option(values, wire_name, places, meaning)})
 
 
 class Changes(TypedDict, total=False):
-    """What `function.options` takes, for type checkers."""
+    """What `function.options` takes. Type checkers cannot derive that; a test compares it to `Options`."""
 
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
@@ -42,61 +75,103 @@ class Options:
     Stored functions contain pickles without the newer fields, so each field needs a default.
     """
 
-    retries: int = 0
-    """How often the call is repeated after an error."""
-    retry_on: tuple[type[BaseException], ...] = (Exception,)
-    """The errors after which it is repeated."""
-    time_limit_s: float | None = None
-    """The function is stopped after this time."""
-    priority: int = 0
-    """Of the waiting calls, most of those with a higher number go first."""
-    key: str | None = None
-    """Calls with the same key and arguments run once and share the result for an hour."""
+    retries: int = _option(
+        0,
+        Number(0, 2**32 - 1, "give a whole number, 0 or more", is_whole=True, caps=True),
+        "retries",
+        Where.ALL,
+        "How often a call is repeated after an error or the death of its executor. The pauses grow from "
+        "about 0.1 s to 10 s, for a job to an hour. A DAG is repeated as a whole.",
+    )
+    retry_on: tuple[type[BaseException], ...] = _option(
+        (Exception,),
+        Errors(),
+        "retry_on",
+        Where.DASK | Where.BY_NAME,
+        "The errors after which it is repeated. Default: all.",
+    )
+    time_limit_s: float | None = _option(
+        None,
+        Number(0.001, 4e6, "give seconds, from 0.001 to 4 million", wire_factor=1000),
+        "time_limit_ms",
+        Where.ALL,
+        "Each attempt is stopped after this time, together with its executor's process, which restarts.",
+    )
+    priority: int = _option(
+        0,
+        Number(-(2**31) + 2, 2**31 - 2, "give a whole number", is_whole=True),
+        "priority",
+        Where.ALL,
+        "Waiting calls with a higher number go first. One in eight starts is for the oldest of the others.",
+    )
+    key: str | None = _option(
+        None,
+        Name(),
+        "key",
+        Where.NOWHERE,
+        "Calls of a function with the same key run once and share the result, or the error, for an hour. The "
+        "arguments must be the same, and [so must the function](#keys). A cancelled call frees its key.",
+    )
     fingerprint: str = ""
     """With `key`: what the function does (see `uploads/fingerprints.py`). Not for users."""
-    detached: bool = False
-    """The call goes on if its program dies, and its result is kept."""
-    executor: str | None = None
-    """The kind of executor that runs it."""
-    delay_s: float | None = None
-    """The call is a job that starts so long after its acceptance..."""
-    at: datetime | None = None
-    """...or at this time."""
-    limit: str | None = None
-    """The name of a limit for calls at once, or for their rate."""
-    lock: str | None = None
-    """Calls with the same lock run one at a time."""
+    detached: bool = _option(
+        False,
+        Flag(),
+        "detached",
+        Where.NOWHERE,
+        "The call is a [job](jobs.md): it goes on if your program dies, and its result is kept. `enqueue` "
+        "makes one, and waits until it is on disk.",
+    )
+    executor: str | None = _option(
+        None,
+        Name('give the name of a kind of executor, such as "gpu"'),
+        "kind",
+        Where.DASK,
+        'The [kind of executor](kinds.md) that runs the call, such as `"gpu"`.',
+    )
+    delay_s: float | None = _option(
+        None,
+        Number(0, MAX_DELAY_S, "give seconds, from 0 to a billion"),
+        "delay_s",
+        Where.HTTP,
+        "The call is a job that starts after these seconds.",
+    )
+    at: datetime | None = _option(  # noqa: RUF009  # it returns a field
+        None,
+        Time(),
+        "at_unix_s",
+        Where.NOWHERE,
+        "The call is a job that starts at this `datetime`, which needs a time zone. A time in the past "
+        "starts it at once.",
+    )
+    limit: str | None = _option(
+        None,
+        Name(),
+        "limit",
+        Where.ALL,
+        "The name of a limit for calls at once, or for their rate. See [Limits](limits.md).",
+    )
+    lock: str | None = _option(
+        None,
+        Name(),
+        "lock",
+        Where.HTTP | Where.BY_NAME,
+        "Calls with the same lock run one at a time, in the order of their acceptance. See "
+        "[Locks](limits.md#locks).",
+    )
 
     def __post_init__(self) -> None:
-        errors = self.retry_on if isinstance(self.retry_on, tuple) else (self.retry_on,)
-        object.__setattr__(self, "retry_on", errors)
-        limit_s = self.time_limit_s
-        is_allowed = {
-            "retries": _is_number(self.retries, int) and self.retries >= 0,
-            "retry_on": all(isinstance(error, type) for error in errors),
-            "time_limit_s": limit_s is None
-            or (_is_number(limit_s, (int, float)) and 0.001 <= limit_s <= 4e6),
-            "priority": _is_number(self.priority, int) and abs(self.priority) < 2**31 - 1,
-            "key": _is_name(self.key),
-            "detached": isinstance(self.detached, bool),
-            "executor": _is_name(self.executor),
-            "delay_s": self.delay_s is None
-            or (_is_number(self.delay_s, (int, float)) and 0 <= self.delay_s <= MAX_DELAY_S),
-            "at": self.at is None or (isinstance(self.at, datetime) and self.at.utcoffset() is not None),
-            "limit": _is_name(self.limit),
-            "lock": _is_name(self.lock),
-        }
-        for name, allowed in _ALLOWED.items():
-            if not is_allowed[name]:
-                raise BadMessageError(f"{name} = {getattr(self, name)!r} is not allowed: {allowed}")
+        for name, option in DECLARED.items():
+            value, default = getattr(self, name), getattr(Options, name)
+            if value is default:
+                continue
+            if not option.values.allows(value):
+                raise BadMessageError(f"{name} = {value!r} is not allowed: {option.values.advice}")
+            object.__setattr__(self, name, option.values.normal(value))
         if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
             raise too_long("the key", self.key, MAX_CALL_KEY_BYTES)
-        if self.at is not None:
-            if self.delay_s is not None:
-                raise BadMessageError("give delay_s or at, not both")
-            # In their own zone, the two moments of a repeated hour are equal.
-            at_s = min(max(self.at.timestamp(), 1.0), _LAST_S)
-            object.__setattr__(self, "at", datetime.fromtimestamp(at_s, timezone.utc))
+        if self.at is not None and self.delay_s is not None:
+            raise BadMessageError("give delay_s or at, not both")
         if self.is_delayed:
             object.__setattr__(self, "detached", True)
 
@@ -110,71 +185,46 @@ class Options:
 
     def chosen(self) -> list[str]:
         """Return the names of the options that do not have their defaults."""
-        return [name for name in NAMES if getattr(self, name) != getattr(DEFAULTS, name)]
+        return [name for name in NAMES if getattr(self, name) != getattr(Options, name)]
 
     def changed(self, changes: Changes) -> Options:
         """Return these options with other values. Raises BadMessageError, and TypeError for other names."""
         for name in changes:
-            if name not in _ALLOWED:
-                raise TypeError(f"there is no option {name!r}: use {', '.join(_ALLOWED)}")
+            if name not in DECLARED:
+                raise TypeError(f"there is no option {name!r}: use {', '.join(NAMES)}")
         start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
         return replace(self, **{**start, **changes})  # type: ignore[arg-type]
 
     @classmethod
     def of_function(cls, stored: bytes) -> Options:
-        """Return what HTTP calls take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
+        """Return what callers by name take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
         message = parse(pb.CallOptions, stored)
-        names = (name.partition(":") for name in message.retry_on if name != "none")
-        # Only their names are sent, and their modules must not be imported here.
-        errors = tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
-        return cls(
-            retries=message.retries,
-            retry_on=errors if message.retry_on else (Exception,),
-            time_limit_s=message.time_limit_ms / 1000 or None,
-            priority=message.priority,
-            limit=message.limit or None,
-            lock=message.lock or None,
-        )
+        given: dict[str, Any] = {}
+        for name, option in options_in(Where.BY_NAME).items():
+            if value := getattr(message, option.wire_name):
+                given[name] = option.values.from_wire(value)
+        return cls(**given)
 
     def message(self) -> pb.CallOptions:
-        errors = [f"{error.__module__}:{error.__qualname__}" for error in self.retry_on] or ["none"]
-        return pb.CallOptions(
-            retries=min(self.retries, 2**32 - 1),
-            retry_on=errors if self.retries else (),
-            time_limit_ms=int((self.time_limit_s or 0) * 1000),
-            priority=self.priority,
-            key=self.key,
-            detached=self.detached,
-            kind=self.executor,
-            delay_s=self.delay_s,
-            at_unix_s=self.at.timestamp() if self.at else None,
-            limit=self.limit,
-            lock=self.lock,
-        )
+        given = {}
+        for name in self.chosen():
+            option = DECLARED[name]
+            given[option.wire_name] = option.values.to_wire(getattr(self, name))
+        message = pb.CallOptions(**given)
+        if not self.retries:
+            message.ClearField("retry_on")
+        elif not message.retry_on:  # no names would mean all errors, and not only each `Exception`
+            message.retry_on.extend(Errors().to_wire(self.retry_on))
+        return message
 
 
-_ALLOWED: Final = {
-    "retries": "give a whole number, 0 or more",
-    "retry_on": "give an exception type, or a tuple of them",
-    "time_limit_s": "give seconds, from 0.001 to 4 million",
-    "priority": "give a whole number",
-    "key": "give a string that is not empty",
-    "detached": "give True or False",
-    "executor": 'give the name of a kind of executor, such as "gpu"',
-    "delay_s": "give seconds, from 0 to a billion",
-    "at": "give a datetime with a time zone, such as datetime.now(timezone.utc)",
-    "limit": "give a string that is not empty",
-    "lock": "give a string that is not empty",
+DECLARED: Final[dict[str, Option]] = {
+    each.name: each.metadata["option"] for each in fields(Options) if each.metadata
 }
-NAMES: Final = tuple(_ALLOWED)
-
-
-def _is_name(value: Any) -> bool:
-    return value is None or (isinstance(value, str) and value != "")
-
-
-def _is_number(value: Any, kind: Any) -> bool:
-    return isinstance(value, kind) and not isinstance(value, bool)
-
-
+NAMES: Final = tuple(DECLARED)
 DEFAULTS: Final = Options()
+
+
+def options_in(place: Where) -> dict[str, Option]:
+    """Return the options that can be given in a place, by name."""
+    return {name: option for name, option in DECLARED.items() if place in option.places}

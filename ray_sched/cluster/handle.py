@@ -16,7 +16,7 @@ import ray
 
 from ray_sched import pickling
 from ray_sched.client.functions import RemoteFunction, plain
-from ray_sched.client.options import DEFAULTS, Changes, Options
+from ray_sched.client.options import DEFAULTS, NAMES, Options
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
@@ -26,7 +26,7 @@ from ray_sched.runtime import placeholders
 from ray_sched.serialization.values import PROTOCOL, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
 
-_CALL_OPTIONS: Final = frozenset(Changes.__annotations__)
+_CALL_OPTIONS: Final = frozenset(NAMES)
 OPTIONS: Final[Mapping[str, frozenset[str]]] = {
     "call": _CALL_OPTIONS | {"timeout_s"},
     "call_dag": _CALL_OPTIONS | {"timeout_s"},

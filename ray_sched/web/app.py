@@ -389,7 +389,7 @@ def _number(text: str, name: str, least: float, most: float, is_whole: bool = Fa
     with contextlib.suppress(ValueError):
         if least <= (number := int(text) if is_whole else float(text)) <= most:
             return number
-    allowed = f"{'a whole number ' if is_whole else ''}between {least:g} and {most:g}"
+    allowed = f"{'a whole number ' if is_whole else ''}between {least:.10g} and {most:.10g}"
     raise ProblemError(422, f"{name} = {text[:100]!r} is not allowed; it must be {allowed}")
 
 

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from ray_sched.client.options import MAX_DELAY_S
+from ray_sched.client.calls.option_values import MAX_HTTP_NAME
+from ray_sched.client.options import Where, options_in
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import RaySchedError
@@ -50,25 +51,11 @@ _STATE: Final = {
     "required": ["id", "state"],
 }
 _STARTED: Final = {"type": "object", "properties": {"id": {"type": "string"}}, "required": ["id"]}
-MAX_KEY: Final = 255
+MAX_KEY: Final = MAX_HTTP_NAME
 """Characters of an `Idempotency-Key`, and of the names of limits and locks."""
-CALL_OPTIONS: Final[dict[str, dict[str, Any]]] = {
-    "retries": {"type": "integer", "minimum": 0, "maximum": 10**9, "description": "Attempts after the first"},
-    "priority": {
-        "type": "integer",
-        "minimum": -(10**9),
-        "maximum": 10**9,
-        "description": "Higher goes first",
-    },
-    "time_limit_s": {"type": "number", "minimum": 0.001, "maximum": 4e6, "description": "For each attempt"},
-    "delay_s": {"type": "number", "minimum": 0, "maximum": MAX_DELAY_S, "description": "Start so much later"},
-    "limit": {"type": "string", "minLength": 1, "maxLength": MAX_KEY, "description": "The name of a limit"},
-    "lock": {
-        "type": "string",
-        "minLength": 1,
-        "maxLength": MAX_KEY,
-        "description": "Calls with the same lock run one at a time",
-    },
+CALL_OPTIONS: Final = {
+    name: option.values.schema() | {"description": option.meaning.partition(". ")[0].removesuffix(".")}
+    for name, option in options_in(Where.HTTP).items()
 }
 """The schemas of the parameters that are options of a call, by their names in `Options`."""
 _OPTIONS: Final = (

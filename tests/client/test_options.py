@@ -9,8 +9,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.options import DECLARED, DEFAULTS, NAMES, Changes, Options
 from ray_sched.errors import BadMessageError
+from ray_sched.wire.calls_pb2 import CallOptions
+from tests.client.conftest import OURS, FakeIngress
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
 
@@ -58,3 +60,33 @@ def test_stored_options_without_the_newer_fields_work() -> None:
 def test_a_long_key_is_refused_before_it_is_sent() -> None:
     with pytest.raises(BadMessageError, match="the key has 5000000 bytes: the limit is 65536"):
         Options(key="k" * 5_000_000)
+
+
+def test_each_option_has_a_type_and_a_field_of_the_message() -> None:
+    assert tuple(Changes.__annotations__) == NAMES
+    assert sorted(each.wire_name for each in DECLARED.values()) == sorted(
+        CallOptions.DESCRIPTOR.fields_by_name
+    )
+
+
+def test_callers_by_name_get_the_options_that_are_declared_for_them() -> None:
+    kept: Any = {"retries": 2, "time_limit_s": 0.5, "priority": -3, "limit": "a", "lock": "b"}
+    stored = Options(**kept, retry_on=(KeyError,), key="k", executor="gpu", delay_s=1).message()
+    found = Options.of_function(stored.SerializeToString())
+    assert found.message() == Options(**kept, retry_on=(KeyError,)).message()
+
+
+@pytest.mark.parametrize("name", ["retries", "priority", "detached", "retry_on"])
+def test_none_is_no_value_of_an_option_with_another_default(name: str) -> None:
+    changes: Any = {name: None}
+    with pytest.raises(BadMessageError, match=f"{name} = None is not allowed"):
+        DEFAULTS.changed(changes)
+
+
+@pytest.mark.parametrize("about", [OURS.replace(",priority", "").replace(",lock", ",of_later_versions")])
+def test_an_option_that_the_group_does_not_name_is_refused(ingress: FakeIngress) -> None:
+    function = ingress.client.function(abs)
+    with pytest.raises(BadMessageError, match="without the option priority or lock: upgrade"):
+        function.options(priority=1, lock="a", retries=1)(1)
+    function.options(priority=0, limit="a")(1)
+    assert ingress.next_call().header.options.limit == "a"

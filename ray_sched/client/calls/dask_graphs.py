@@ -29,7 +29,7 @@ import cloudpickle
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
-from ray_sched.client.options import DEFAULTS
+from ray_sched.client.options import DEFAULTS, Where, options_in
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.captured import is_code
@@ -40,7 +40,7 @@ from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
 from ray_sched.wire.codec import BATCH_CALLS
 
-OPTIONS: Final = ("retries", "retry_on", "time_limit_s", "priority", "executor", "limit")
+OPTIONS: Final = tuple(options_in(Where.DASK))
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
 MAX_OPEN_CALLS: Final = 4096
 MAX_OPEN_BYTES: Final = 1 << 28

@@ -19,7 +19,7 @@ from ray_sched.client.in_flight.channel import Events
 from ray_sched.client.in_flight.finding import Finder
 from ray_sched.client.in_flight.futures import Futures
 from ray_sched.client.in_flight.leaving import Leaving
-from ray_sched.client.in_flight.receiving import Receiver
+from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.in_flight.stored_results import StoredResults
 from ray_sched.client.peers.contact import Contact
@@ -71,7 +71,7 @@ class Calls:
         )
         stored = StoredResults(connection, kvs)
         self.sender = sender = Sender(connection, table, channel, self.renewals, self.large_results)
-        self._receiver = receiver = Receiver(
+        self._receiver = receiver = AnswerReader(
             connection, table, channel, sender, stored, self.large_values, self.large_results,
             partial(retry, sender),
         )  # fmt: skip

@@ -15,7 +15,7 @@ from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
 from ray_sched.client.in_flight.futures import Futures
-from ray_sched.client.in_flight.receiving import Receiver
+from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.in_flight.stored_results import StoredResults
 from ray_sched.client.transport.connection import Connection
@@ -37,7 +37,7 @@ class Finder:
         table: OpenCalls,
         channel: Channel,
         sender: Sender,
-        receiver: Receiver,
+        receiver: AnswerReader,
         futures: Futures,
         stored: StoredResults,
         large_results: LargeResults,

@@ -11,7 +11,7 @@ from typing import Any, Final
 from ray_sched.client.calls.open_call import OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
-from ray_sched.client.in_flight.receiving import Receiver
+from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.states import DONE, SENT
 from ray_sched.errors import NotRunningError, RaySchedError
@@ -28,7 +28,7 @@ class Futures:
     """Thread-safe."""
 
     def __init__(
-        self, connection: Connection, table: OpenCalls, channel: Channel, receiver: Receiver
+        self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
     ) -> None:
         self.links = connection.host, self._receive_until, self._cancel, self._is_running
         """The last arguments of `Future`."""

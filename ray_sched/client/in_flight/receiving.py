@@ -31,7 +31,7 @@ from ray_sched.wire.message_types import ANSWERS
 _ANSWERS: Final = ANSWERS.decode()
 
 
-class Receiver:
+class AnswerReader:
     """Thread-safe. `retry` gets a call and an error that only the store has seen. It returns whether it
     makes the call again."""
 

@@ -31,6 +31,7 @@ JOB_OPTIONS: Final = (*FIRST_OPTIONS, "delay_s", "at", "limit", "lock")
 """Those of the groups that do not name their options."""
 
 _ORIGINAL_LACKS: Final = {
+    Feature.APPS: "has no apps: use `ray-sched up`",
     Feature.JOBS: "has no jobs, schedules or limits: use `ray-sched up`",
     Feature.KEYWORDS: "takes no keyword arguments",
     Feature.KINDS: "knows no kind of executor but gpu",

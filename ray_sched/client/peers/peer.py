@@ -26,6 +26,7 @@ them would take a round trip."""
 class Feature(enum.Enum):
     """What not every scheduler has."""
 
+    APPS = enum.auto()
     JOBS = enum.auto()
     KEYWORDS = enum.auto()
     KINDS = enum.auto()

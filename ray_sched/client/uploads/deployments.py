@@ -13,6 +13,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Final
 
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.session import Session
 from ray_sched.client.transport.replies import response_in
 from ray_sched.code import project
@@ -121,7 +122,7 @@ class Deployments(Session):
         releases.check_settings(settings)
         name = modules[0].partition(".")[0] if app is None else app
         releases.check_app(name)
-        self._check_has_apps()
+        self.peer.require(Feature.APPS)
         hints = [settings.setup.partition(":")[0], *settings.env.values()]
         request = AppRequest(action=AppRequest.DEPLOY, name=name, id=uuid.uuid4().hex, settings=settings)
         files = project.pack(Path(os.path.abspath(folder)), modules, hints)
@@ -189,7 +190,7 @@ class Deployments(Session):
             time.sleep(POLL_S)
 
     def _ask_for_apps(self, request: AppRequest, timeout_s: float) -> builtins.list[AppRelease]:
-        self._check_has_apps()
+        self.peer.require(Feature.APPS)
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
@@ -198,10 +199,6 @@ class Deployments(Session):
         if reply[1]:
             response_in(reply, what)
         return [*parse(AppReleases, reply[0]).releases]
-
-    def _check_has_apps(self) -> None:
-        if self.is_original:
-            raise BadMessageError("an original scheduler has no apps: use `ray-sched up`")
 
 
 def _limit(what: str, value: int | None) -> int:

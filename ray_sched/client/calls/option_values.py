@@ -1,0 +1,115 @@
+"""The sorts of values that options take: how each is checked, sent and described. See `client/options.py`."""
+
+from __future__ import annotations
+
+import abc
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Any, Final
+
+MAX_HTTP_NAME: Final = 255
+"""Characters of a name in an HTTP request."""
+_LAST_S: Final = datetime(9999, 1, 1, tzinfo=timezone.utc).timestamp()
+_NO_ERRORS: Final = "none"
+
+
+class Values(abc.ABC):
+    advice: str
+    """What to give in place of a value that is not allowed."""
+
+    @abc.abstractmethod
+    def allows(self, value: Any) -> bool:
+        """The option's default is allowed without this check."""
+
+    def normal(self, value: Any) -> Any:
+        """Return an allowed value in the form in which it is kept and compared."""
+        return value
+
+    def to_wire(self, value: Any) -> Any:
+        return value
+
+    def from_wire(self, value: Any) -> Any:
+        return value
+
+    def schema(self) -> dict[str, Any]:
+        """Return the JSON schema of an HTTP parameter."""
+        raise TypeError(f"an HTTP parameter cannot take {type(self).__name__}")
+
+
+@dataclass(frozen=True)
+class Number(Values):
+    least: float
+    most: float
+    advice: str
+    is_whole: bool = False
+    caps: bool = False
+    """A higher number means `most`."""
+    wire_factor: int = 0
+    """If it is not 0, the wire has a whole number that is so many times as high."""
+
+    def allows(self, value: Any) -> bool:
+        if isinstance(value, bool) or not isinstance(value, int if self.is_whole else (int, float)):
+            return False
+        return self.least <= value and (self.caps or value <= self.most)
+
+    def to_wire(self, value: Any) -> Any:
+        return int(value * self.wire_factor) if self.wire_factor else min(value, self.most)
+
+    def from_wire(self, value: Any) -> Any:
+        return value / self.wire_factor if self.wire_factor else value
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "integer" if self.is_whole else "number", "minimum": self.least, "maximum": self.most}
+
+
+@dataclass(frozen=True)
+class Name(Values):
+    advice: str = "give a string that is not empty"
+
+    def allows(self, value: Any) -> bool:
+        return isinstance(value, str) and value != ""
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "minLength": 1, "maxLength": MAX_HTTP_NAME}
+
+
+class Flag(Values):
+    advice = "give True or False"
+
+    def allows(self, value: Any) -> bool:
+        return isinstance(value, bool)
+
+
+class Time(Values):
+    advice = "give a datetime with a time zone, such as datetime.now(timezone.utc)"
+
+    def allows(self, value: Any) -> bool:
+        return isinstance(value, datetime) and value.utcoffset() is not None
+
+    def normal(self, value: Any) -> Any:
+        """In their own zone, the two moments of a repeated hour are equal."""
+        return self.from_wire(min(max(value.timestamp(), 1.0), _LAST_S))
+
+    def to_wire(self, value: Any) -> Any:
+        return value.timestamp()
+
+    def from_wire(self, value: Any) -> Any:
+        return datetime.fromtimestamp(value, timezone.utc)
+
+
+class Errors(Values):
+    advice = "give an exception type, or a tuple of them"
+
+    def allows(self, value: Any) -> bool:
+        return all(isinstance(error, type) for error in self.normal(value))
+
+    def normal(self, value: Any) -> Any:
+        return value if isinstance(value, tuple) else (value,)
+
+    def to_wire(self, value: Any) -> Any:
+        return [f"{error.__module__}:{error.__qualname__}" for error in value] or [_NO_ERRORS]
+
+    def from_wire(self, value: Any) -> Any:
+        """Return stand-ins: only the names are sent, and their modules must not be imported here."""
+        names = (name.partition(":") for name in value if name != _NO_ERRORS)
+        return tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
