@@ -1,9 +1,9 @@
 """`@ray_sched.function`: remote functions that need no client until they are called.
 
 A function of a module is registered as `module.function`, so all programs with that module share it. While
-old and new programs run side by side, the one that has imported the module last decides its code. The store
-has a `_Version` for each name, and programs with an earlier import leave the function alone. Executors count
-as the program whose source files they run.
+old and new programs run side by side, the one that has started last decides its code. The store
+has a `_Version` for each name, and programs with an earlier start leave the function alone. A program that
+reloads a module counts as started then. Executors count as the program whose source files they run.
 
 Programs read the version again every `CHECK_S`. That repairs two registrations that have overlapped.
 
@@ -66,9 +66,25 @@ VERSIONS: Final = "ray_sched/versions/"
 """The beginning of the keys of versions: by a function's name, and by the hash of a program's sources."""
 CHECK_S: Final = 60.0
 """A version from further in the future than this does not count: its machine's clock was wrong."""
-_BEGAN_AT: Final = time.time()
-"""Executors use this as their program's time of import. It is earlier than that of every function, so they
+
+
+@functools.cache
+def _start_of(pid: int) -> float:
+    """Return when this process started, in Unix seconds; the present time if the system does not say."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            ticks = int(file.read().rpartition(b")")[2].split()[19])
+    except OSError:
+        return time.time()
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - max(0.0, age_s)
+
+
+_BEGAN_AT: Final = _start_of(os.getpid())
+"""Executors use this as their program's time of import. It is not later than that of any function, so they
 do not register one again with their own variables."""
+_names: set[str | None] = set()
+"""The names that this program has declared."""
 
 
 class _Settings(FunctionOptions, Changes, total=False):
@@ -155,8 +171,10 @@ def function(function: Any = None, /, **options: Any) -> Any:
             raise BadMessageError(f"{decorated!r} is a remote function already: use its method `options`")
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
+        imported_at = time.time() if name in _names else max(_BEGAN_AT, _start_of(os.getpid()))
+        _names.add(name)
         declaration = _Declaration(
-            with_settings(decorated, **of_code), {**settings, "name": name}, of_calls, time.time()
+            with_settings(decorated, **of_code), {**settings, "name": name}, of_calls, imported_at
         )
         if name is not None and declarations.collected is not None:
             declarations.collected[name] = declaration.for_release()
@@ -227,7 +245,7 @@ def _declared(function: Any, settings: dict[str, Any], options: Options) -> Decl
 
 class _Version(NamedTuple):
     imported_at: float
-    """When the program that has registered the function imported it, in Unix seconds."""
+    """When the program that has registered the function started, in Unix seconds."""
     code: str = ""
     """The hash of the function's own byte code."""
 

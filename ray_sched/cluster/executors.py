@@ -431,7 +431,7 @@ class Executors:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
             lacks_room = is_waiting and ray_nodes.may_be_full(state.settings, not self._config.ray_address)
         else:
-            lacks_room = len(placed) >= self._most
+            lacks_room = len(placed) >= self._most and not any(each.is_leaving for each in placed)
         error = f"no executor can start: {state.to_add}" if state.to_add else state.error
         return ReleaseSupply(len(ready), ready[0].functions if ready else (), error, lacks_room)
 

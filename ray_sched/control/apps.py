@@ -26,7 +26,7 @@ from ray_sched.config import Config
 from ray_sched.control.catalog import Catalog
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
-from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySchedError
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, NoResourcesError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import kinds
@@ -64,7 +64,10 @@ class Apps:
     def load(self) -> None:
         """Read the releases from before a restart. Raises KvsError, TimedOutError."""
         with self._lock:
-            self._table = ReleaseTable(self._kvs.get_bytes(self._key))
+            try:
+                self._table = ReleaseTable(self._kvs.get_bytes(self._key))
+            except (BadMessageError, LatticeMismatchError) as error:
+                log.error("key=%s holds no releases: deploy the apps again (%s)", self._key, error)
             self._publish()
 
     # --- requests ---
@@ -191,7 +194,7 @@ class Apps:
         kind, timeout_s = kind_of(release), release.settings.timeout_s
         deadline = self._deadlines.setdefault(kind, time.monotonic() + timeout_s)
         if supply.ready:
-            table.switch(release, [DeployedFunction.FromString(each) for each in supply.functions])
+            self._switch(table, release, [DeployedFunction.FromString(each) for each in supply.functions])
         elif supply.error:
             table.fail(release, supply.error)
         elif time.monotonic() >= deadline:
@@ -203,6 +206,15 @@ class Apps:
             executors = self._supply.get(kind_of(lender), ReleaseSupply()).ready
             self._left_to_lender.setdefault(kind, max(0, executors - 1))
 
+    def _switch(self, table: ReleaseTable, release: AppRelease, functions: list[DeployedFunction]) -> None:
+        try:
+            for function in functions:
+                self._catalog.check_deployable(function.name)
+        except BadMessageError as error:
+            table.fail(release, str(error))
+        else:
+            table.switch(release, functions)
+
     def _save(self, table: ReleaseTable) -> None:
         unused = table.forget_old()
         self._kvs.put_bytes(self._key, table.serialized())
@@ -210,7 +222,8 @@ class Apps:
         self._table = table
         for release in table.all:
             if release.state != before.get(kind_of(release)):
-                log.info("release=%s is %s", kind_of(release), AppRelease.State.Name(release.state).lower())
+                change = kind_of(release), AppRelease.State.Name(release.state).lower()
+                log.info("release=%s is %s", *change, extra={"cause": change})
         for key in unused:
             self._kvs.remove_future(key)
         starting = {kind_of(each) for each in table.in_state(STARTING)}

@@ -276,6 +276,13 @@ class Catalog:
                     self._store.store_deployed(function)
                     self._stored_deployed[name] = function
 
+    def check_deployable(self, name: str) -> None:
+        """Raise BadMessageError if a deployed function cannot have this name."""
+        check_new_name("a function", name)
+        self._store.check_function_name(name)
+        if is_private(name):
+            raise BadMessageError(f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}")
+
     def _check_not_deployed(self, name: str) -> None:
         if (deployed := self._deployed.get(name)) is not None:
             with self._switch_lock:  # after this, the client finds the function's mark in the store

@@ -85,14 +85,18 @@ class CatalogStore:
         self._kvs.remove(key)
         return body
 
+    def check_function_name(self, name: str) -> None:
+        """Raise BadMessageError if no function can be stored under this name."""
+        if not name:
+            raise BadMessageError("a function needs a name")
+        if FUNCTIONS + name == FUNCTION_INDEX:
+            raise BadMessageError(f"{name!r} is the name of the index: choose another name")
+
     def store_function(self, function: cb.Function, had_signature: bool = False) -> None:
         """Write a function's body and signature, and add it to the index. Raises BadMessageError for a bad
         name."""
-        if not function.name:
-            raise BadMessageError("a function needs a name")
+        self.check_function_name(function.name)
         key = FUNCTIONS + function.name
-        if key == FUNCTION_INDEX:
-            raise BadMessageError(f"{function.name!r} is the name of the index: choose another name")
         written: dict[str, Lattice] = {FUNCTION_INDEX: SetLattice(frozenset([key.encode()]))}
         if self._is_causal:
             written[key] = SingleCausal({"base": self._next_version(key)}, frozenset([function.body]))

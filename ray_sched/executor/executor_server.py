@@ -43,8 +43,9 @@ class ExecutorServer:
     """Executor thread `tid` on `ip`, by default on the group's host.
 
     Args:
-        on_stuck: Called in the I/O thread if a function must be stopped, or takes too long to load. By
-            default the process exits with status 1, and has to be started again.
+        on_stuck: Called in the I/O thread if a function must be stopped, or takes too long to load. Called
+            in the run thread if a `setup` needs a new process. By default the process exits with status 1,
+            and has to be started again.
         on_departed: Called in the run thread when a departing executor has finished. `stop` is still
             necessary.
         on_release: Called in the run thread when an app's executor enters another phase.
@@ -85,7 +86,7 @@ class ExecutorServer:
         self._parts = parts = Components(
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release
         )
-        self._run_thread = RunThread(parts, self._on_departed)
+        self._run_thread = RunThread(parts, self._on_departed, self._on_stuck)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
         for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):
             thread = threading.Thread(target=target, name=f"executor-{self.tid}-{name}", daemon=True)

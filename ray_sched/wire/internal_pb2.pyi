@@ -75,14 +75,16 @@ class ThreadStatus(_message.Message):
     def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., loading: _Optional[str] = ..., setup_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., is_ending: bool = ...) -> None: ...
 
 class RunTime(_message.Message):
-    __slots__ = ("function", "microseconds", "is_first")
+    __slots__ = ("function", "microseconds", "is_first", "has_failed")
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     MICROSECONDS_FIELD_NUMBER: _ClassVar[int]
     IS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    HAS_FAILED_FIELD_NUMBER: _ClassVar[int]
     function: str
     microseconds: int
     is_first: bool
-    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ...) -> None: ...
+    has_failed: bool
+    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ..., has_failed: bool = ...) -> None: ...
 
 class SchedulerStatus(_message.Message):
     __slots__ = ("dags", "function_locations", "more_dags", "more_locations")

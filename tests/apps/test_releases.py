@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -15,7 +16,7 @@ import pytest
 import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.core.catalog.releases import KEPT
-from tests.apps.shop import Project, RunningGroup
+from tests.apps.shop import ROOM, Project, RunningGroup
 from tests.commands import runs
 from tests.waiting import eventually
 
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.cluster
 
 ACTORS = "Executor", "Ingress", "Scheduler", "Policy", "Kvs"
 TASKS = """
-import os, pathlib, time
+import logging, os, pathlib, time
 import ray_sched
 
 leaked = []
@@ -50,6 +51,12 @@ def leak(size):
     return os.getpid()
 
 @ray_sched.function
+def log_level():
+    return logging.root.level
+
+logging.basicConfig(level=logging.INFO)
+
+@ray_sched.function
 async def nested():
     return await version()
 """
@@ -72,7 +79,7 @@ def states(client: Client) -> list[str]:
 
 
 def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_new_one(
-    project: Project, client: Client
+    project: Project, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     deploy(client, 1, executors=(1, 1))
     running = client.function("work.wait_for")("go")
@@ -83,6 +90,8 @@ def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_ne
     assert waiting.result() == client.function("work.nested")().result() == "2"
     assert states(client)[-2:] == ["draining", "serving"]
     assert "work.leak" not in client.list()
+    caplog.set_level(logging.ERROR)
+    assert client.function("work.log_level")().result() == logging.INFO  # the caller's does not count
 
     client.register_dag("with an app", ["work.version"], replace=True)
     assert client.call_dag("with an app", {"work.version": []}).result() == "2"
@@ -102,7 +111,12 @@ def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_ne
     [
         ("import os; os._exit(3)", {}, "ended while it loaded"),
         ("import threading; threading.Event().wait()", {"timeout_s": 1}, "not ready within 1 s"),
-        ("def f(): ...", {}, "no function has the decorator"),
+        ("import ray_sched; ray_sched.function(abs, name='f')", {}, "no function has the decorator"),
+        (
+            "import ray_sched\n@ray_sched.function(name='f~1')\ndef f(): ...",
+            {},
+            "cannot have '~' in its name",
+        ),
         ("", {"kind": "gpu"}, "no executor can start: use a machine with a GPU"),
     ],
 )
@@ -121,6 +135,16 @@ def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Pro
     assert [len([*calls]) for _, calls in itertools.groupby(pids)] == [3, 1, 1]
 
 
+def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
+    project: Project, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    deploy(client, 1, executors=(ROOM, ROOM))
+    eventually(lambda: client.apps()[-1].executors == ROOM, "the release has all the room")
+    deploy(client, 2, executors=(1, 1))
+    assert "takes the place of one executor" in caplog.text
+    assert client.function("work.version")().result() == "2"
+
+
 def test_a_registered_function_can_be_removed(client: Client) -> None:
     client.function(abs, name="gone")
     by_name = ray_sched.RemoteFunction(client, "gone")
@@ -131,6 +155,14 @@ def test_a_registered_function_can_be_removed(client: Client) -> None:
         by_name(-1).result()
     with pytest.raises(ray_sched.FunctionNotFoundError, match="no app or function 'gone'"):
         client.remove("gone")
+
+
+def enqueued(job: ray_sched.RemoteFunction[..., None], name: str) -> str:
+    """Make a job as the manual says: with a key, and again if the group has not answered."""
+    for _ in range(50):
+        with suppress(ray_sched.TimedOutError, ray_sched.NotRunningError):
+            return job.options(key=f"job {name}").enqueue(name).id
+    raise AssertionError("the group does not answer")
 
 
 @contextmanager
@@ -144,11 +176,13 @@ def under_load(group: RunningGroup, client: Client, project: Project) -> Iterato
             versions.append(int(group.http("/functions/work.version", [])))
         return versions
 
-    def enqueue() -> list[ray_sched.Future[None]]:
-        job, jobs = client.function("work.job"), []
-        while not done.wait(0.05):
-            jobs.append(job.enqueue(str(len(jobs))))
-        return jobs
+    def enqueue() -> list[str]:
+        ids: list[str] = []
+        with closing(ray_sched.connect(group.host)) as own:
+            job = own.function("work.job")
+            while not done.wait(0.05):
+                ids.append(enqueued(job, str(len(ids))))
+        return ids
 
     project.write({"jobs.txt": ""})
     with ThreadPoolExecutor() as threads:
@@ -158,11 +192,12 @@ def under_load(group: RunningGroup, client: Client, project: Project) -> Iterato
         finally:
             done.set()
     assert calls.result()
-    assert {job.result() for job in jobs.result()} == {None}
+    assert {client.future(id).result() for id in jobs.result()} == {None}
     ran = (project.folder / "jobs.txt").read_text().split()
     assert sorted(map(int, ran)) == [*range(len(jobs.result()))]
 
 
+@pytest.mark.timeout(900)
 def test_ten_deployments_a_rollback_and_kills_under_load_lose_nothing(
     project: Project, client: Client, group: RunningGroup
 ) -> None:

@@ -60,6 +60,8 @@ class ExecutorLoad:
         """The pin whose `setup` runs."""
         self.setup_us: dict[str, int] = {}
         """How long each pin with a `setup` took to load. It is replaced, and never changed."""
+        self.failed_setups: frozenset[str] = frozenset()
+        """The pins whose `setup` has raised an error."""
         self._usual_us: dict[str, float] = {}
         self._ran_once: set[str] = set()
         self._reported_us: dict[str, float] = {}
@@ -119,7 +121,9 @@ class ExecutorLoad:
         if self.loading:
             status.loading = self.loading
         for pin, setup_us in self.setup_us.items():
-            status.setup_times.add(function=pin, microseconds=min(setup_us, 2**32 - 1))
+            status.setup_times.add(
+                function=pin, microseconds=min(setup_us, 2**32 - 1), has_failed=pin in self.failed_setups
+            )
         run_times, self._unreported_us = self._unreported_us, {}
         for function, run_us in run_times.items():
             status.run_times.add(function=function, microseconds=run_us, is_first=function in self._ran_once)

@@ -125,6 +125,7 @@ class Availability:
         )
         executor.loading = status.loading
         if executor.setups:
+            executor.set_up = frozenset(each.function for each in status.setup_times if not each.has_failed)
             self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
         runs = executor.runs
         unfinished = min(in_flight, len(runs)) + status.open

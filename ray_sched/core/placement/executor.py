@@ -58,6 +58,8 @@ class Executor:
     """The functions that it holds."""
     setups: int = 0
     """How many of them have a `setup`."""
+    set_up: frozenset[str] = frozenset()
+    """The pins whose `setup` has succeeded, by its last status."""
     listed: list[str] | None = None
     """`functions` in the order of its last status, which is fast to compare; None if they differ."""
     unconfirmed: dict[str, float] = field(default_factory=dict)

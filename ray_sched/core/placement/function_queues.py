@@ -127,6 +127,8 @@ class FunctionQueues:
         _, queue, executor, pin = found
         self._passed = 0
         queues[queue.key] = queues.pop(queue.key)  # the others come next
+        if pin:
+            self.replicas.on_sent(queue.key.function, queue.kind, now)
         if size := self._size_of(queue):
             return Taken(self._take_batch(queue, size), executor, pin, True)
         most = self._choice.share_of(executor, self._executors.usual_us(queue.key.function), queue.count)

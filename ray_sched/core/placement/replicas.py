@@ -2,9 +2,11 @@
 
 1. A public function has its `replicas` from its registration on. A private one has them from its first call
    until its program ends, or until a later function of that name has replaced it for `IDLE_S`.
-2. It gets further replicas while its waiting calls would take longer than loading. These go only to executors
-   without such a function, unless it loads within `QUICK_US`. One leaves if it was not needed for `IDLE_S`.
-3. New code is loaded on one executor first, and the old version serves until that one is ready.
+2. It gets further replicas while its waiting calls would take longer than loading, and if its replicas have
+   been busy for longer than a load takes. These go only to executors without such a function, unless it loads
+   within `QUICK_US`. One leaves if it was not needed for `IDLE_S`.
+3. New code is loaded on one executor first, and the old version serves until that one is ready. If the new
+   `setup` raises an error, it runs again after `IDLE_S`.
 4. If loading has ended `MAX_DEATHS` executors in a row, the waiting calls fail. Only a new call tries again.
 
 The Policy gets the numbers as a complete state, and chooses the executors (`core/pins`). Nothing here is
@@ -27,6 +29,7 @@ from ray_sched.core.catalog.function_settings import (
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.scaling import needed_by_load
 from ray_sched.wire.kinds import CPU, is_release
 
 IDLE_S: Final = 60.0
@@ -34,6 +37,8 @@ LINGER_S: Final = 2.0
 """A private function stays so long after a call although its program has ended: more jobs may follow."""
 QUICK_US: Final = 1_000_000
 MAX_DEATHS: Final = 2
+SUSTAINED_S: Final = 5.0
+"""A load has to last at least so long to count. Executors measure their utilization over this time."""
 
 Key = tuple[str, str]
 """The name of a function or of its pin, and a kind of executor."""
@@ -57,6 +62,11 @@ class _Use:
     """Replicas beyond those of the settings."""
     all_busy_at: float = 0.0
     """When the last replica was needed."""
+    busy_since: float = math.inf
+    """Since when its replicas have been too busy, while it was called."""
+    sent_at: float = -math.inf
+    retry_at: float = math.inf
+    """When a new version whose `setup` has failed is unpinned, and so loaded again."""
     failed_for: tuple[str, int] = "", 0
     """The pin, and its deaths, when calls last failed because of them."""
 
@@ -95,6 +105,10 @@ class Replicas:
         else:
             use.called_at = now
 
+    def on_sent(self, function: str, kind: str, now: float) -> None:
+        if (use := self._uses.get((function, kind))) is not None:
+            use.sent_at = now
+
     def on_all_busy(self, function: str, kind: str, now: float) -> None:
         """A call was sent while no other replica was idle."""
         if (use := self._uses.get((function, kind))) is not None:
@@ -104,10 +118,13 @@ class Replicas:
         """Return the pin that gets a function's calls, and the executors that have it."""
         pin = pin_name(function, self.settings_of(function))
         holders = self._holders(pin, kind)
+        earlier = self._earlier.get((function, kind), pin)
+        if earlier != pin and not any(pin in each.set_up for each in holders):
+            before = self._holders(earlier, kind)
+            if not holders or any(earlier in each.set_up for each in before):
+                return earlier, before
         if holders:
             self._earlier[function, kind] = pin
-        elif earlier := self._earlier.get((function, kind)):
-            return earlier, self._holders(earlier, kind)
         return pin, holders
 
     def _holders(self, pin: str, kind: str) -> list[Executor]:
@@ -183,8 +200,11 @@ class Replicas:
         if is_deadly:
             number = len(holders) * (serving == pin) if holders else int(waiting > 0)
         elif serving != pin and holders:
-            number = 1
+            has_failed = bool(self._holders(pin, kind))
+            use.retry_at = min(use.retry_at, now + IDLE_S) if has_failed else math.inf
+            number = int(now < use.retry_at)
         else:
+            use.retry_at = math.inf
             if len(holders) >= settings.replicas + use.extra:
                 self._scale(pin, use, holders, self._work_us(name, holders, waiting, now), now)
             elif use.extra and now - use.all_busy_at >= IDLE_S:
@@ -204,10 +224,17 @@ class Replicas:
 
     def _scale(self, pin: str, use: _Use, holders: list[Executor], work_us: float, now: float) -> None:
         load_us = max(1, self._executors.setup_us.get(pin, 0))
-        if pin in self._executors.setup_us and work_us > load_us * len(holders):
+        by_load = needed_by_load(holders) if now - use.sent_at < SUSTAINED_S / 5 else 0
+        use.busy_since = min(use.busy_since, now) if by_load > len(holders) else math.inf
+        needed = math.ceil(work_us / load_us)
+        if now - use.busy_since >= max(SUSTAINED_S, load_us / 1e6):
+            needed, use.busy_since = max(needed, by_load), math.inf
+        if pin in self._executors.setup_us and needed > len(holders):
             others = [each for each in self._executors.reporting[holders[0].kind] if each not in holders]
             spare = sum(load_us < QUICK_US or not each.setups for each in others)
-            use.extra += min(spare, math.ceil(work_us / load_us) - len(holders))
+            use.extra += min(spare, needed - len(holders))
+            use.all_busy_at = now
+        elif by_load >= len(holders):
             use.all_busy_at = now
         elif use.extra and now - use.all_busy_at >= IDLE_S:
             use.extra, use.all_busy_at = use.extra - 1, now

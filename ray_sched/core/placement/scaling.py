@@ -7,13 +7,14 @@
 3. As many stay as were needed at some moment of the idle time. The others leave, those first whose node has
    been idle for the longest time, because Ray can only remove a node without executors.
 4. While another kind has no executor for lack of room, idle ones do not wait for the idle time.
+5. An app's calls are often short, and few of them wait. So it also gets executors by how busy they are.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.queue import WaitingCalls
@@ -28,6 +29,8 @@ SHORTEST_US: Final = 10
 USED_S: Final = 1.0
 """An executor that got a call within this time is used, however short the call was."""
 SETTLE_S: Final = 1.0
+TARGET_UTILIZATION: Final = 0.7
+"""Above this share of busy time, calls often have to wait."""
 MAX_STARTING: Final = 200
 """Executors for which Ray looks for room at the same time."""
 
@@ -60,10 +63,16 @@ def needed_by_calls(
         running = math.fsum(_running(executor, now) for executor in executors)
         busy = sum(bool(e.runs or e.others or e.least_depth) for e in executors)
         is_used = any(now - executor.sent_at < USED_S for executor in executors)
+        by_load = needed_by_load(executors) if is_used and is_release(kind) else 0
         # Rounded, because sums of parts are a little wrong.
-        if number := max(math.ceil(round(parts[kind] + running, 6)), busy, int(is_used)):
+        if number := max(math.ceil(round(parts[kind] + running, 6)), busy, int(is_used), by_load):
             needed[kind] = number
     return needed
+
+
+def needed_by_load(executors: Iterable[Executor]) -> int:
+    """Return how many executors the work needs that these have done in their last period."""
+    return math.ceil(round(math.fsum(each.utilization for each in executors) / TARGET_UTILIZATION, 6))
 
 
 def _part(run_us: float) -> float:

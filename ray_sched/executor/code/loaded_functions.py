@@ -27,7 +27,7 @@ from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.module_variables import Kept
-from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
+from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms, OtherModulesError
 from ray_sched.executor.run.calling import is_plain, served_of
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
@@ -229,14 +229,19 @@ class Functions:
     def set_up(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
         """Load a function, run its `setup`, and keep it until `unpin`.
 
-        Raises as `pin` does, and what `setup` raises. Then a later call tries again.
+        Raises as `pin` does, and what `setup` raises. Then a later call tries again. After OtherModulesError,
+        nothing is kept.
         """
         self._pinned.setdefault(pin, self._others.pop(pin, _Loaded(b"", None, None)))
-        served, loaded = served_of(self.get(pin)), self._pinned[pin]
+        try:
+            served, loaded = served_of(self.get(pin)), self._pinned[pin]
+        except OtherModulesError:
+            del self._pinned[pin]
+            raise
         if served is None:  # it was registered again meanwhile
             return
         for other in self._pinned.values():  # functions of one module may share their `setup`
-            is_alike = other.program is loaded.program and all(
+            is_alike = (other.program, other.run) == (loaded.program, loaded.run) and all(
                 other.variables.get(name, value) == value for name, value in loaded.variables.items()
             )
             if other is not loaded and is_alike and served.shares_setup(served_of(other.call)):
@@ -286,7 +291,7 @@ class Functions:
             del self._others[name]
 
     def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
-        name = function_of_pin(name) or name
+        has_setup, name = bool(function_of_pin(name)), function_of_pin(name) or name
         if not body:
             lattice = self._read(PREFIX + name)
             if lattice is None:
@@ -301,6 +306,8 @@ class Functions:
             variables = {variable.name: variable.value for variable in value.variables}
             run = variables.pop(RUN, b"").decode()
             program = None if programs is None else programs.of(value, run)
+            if has_setup and programs is not None and program is not None:
+                program = programs.for_setup(program)
             if programs is not None and not programs.is_in(program, variables):
                 if is_busy:
                     return _Loaded(body, None, program, library=library)
@@ -326,6 +333,8 @@ class Functions:
                 classes,
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
+            raise
+        except OtherModulesError:
             raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.

@@ -4,6 +4,9 @@ packages.
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
 time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
 `running.py`).
+
+A `setup` may leave references to its program's modules in installed packages, as `django.setup()` does. So a
+process runs the `setup`s of a project with only one copy of its modules: see `LoadedPrograms.for_setup`.
 """
 
 from __future__ import annotations
@@ -16,15 +19,17 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.errors import RaySchedError
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
@@ -32,6 +37,10 @@ from ray_sched.serialization import own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
+
+
+class OtherModulesError(RaySchedError):
+    """This process has run a `setup` with another copy of a project's modules."""
 
 
 class LoadedProgram:
@@ -50,6 +59,24 @@ class LoadedProgram:
         self.modules: dict[str, ModuleType] = {}
         """Its modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
+        self.borrowed: dict[str, LoadedProgram] = {}
+        """The top-level modules whose files are those of other programs of the same project."""
+
+    @cached_property
+    def hashes(self) -> dict[str, tuple[str, str]]:
+        """By top-level module: the folder from which it comes, and the hash of its files."""
+        hashes = {top: hashlib.sha256() for top in self.manifest.origins}
+        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
+            for name in archive.namelist():
+                if (found := hashes.get(name.partition("/")[0].removesuffix(".py"))) is not None:
+                    found.update(name.encode() + hashlib.sha256(archive.read(name)).digest())
+        return {top: (self.manifest.origins[top], found.hexdigest()) for top, found in hashes.items()}
+
+    def has_equal_files(self, other: LoadedProgram) -> bool:
+        """Return whether the modules that both programs have are the same, and so is their folder."""
+        common = self.tops & other.tops
+        is_equal = all(self.borrowed.get(top, self).hashes[top] == other.hashes[top] for top in common)
+        return is_equal and self.manifest.folder == other.manifest.folder
 
     def unpack(self) -> None:
         """Write the files that are missing: each may be removed at any time. Raises OSError."""
@@ -88,6 +115,8 @@ class LoadedPrograms:
         self._fetch = fetch
         self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
         """Those of the functions that are loaded."""
+        self._set_up: dict[tuple[str, str], ref[LoadedProgram]] = {}
+        """By top-level module and its folder: the program that has run a `setup` with it."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that have the names of the current program's."""
         self._settings = self._without_program = ProgramSettings()
@@ -110,6 +139,26 @@ class LoadedPrograms:
             program = LoadedProgram(Sources(digest, archive, run=run), self._folder / digest)
             self._known[digest, run if program.tops else ""] = program
         return program
+
+    def for_setup(self, program: LoadedProgram) -> LoadedProgram:
+        """Return the program in which a `setup` of this one runs: itself, or an earlier one with equal files.
+
+        Programs belong to one project if they import a module from the same place. Raises OtherModulesError
+        if the earlier program has other files, or if its modules are not loaded any more.
+        """
+        places = [*program.manifest.origins.items()]
+        earlier = {self._set_up[place]() for place in places if place in self._set_up} or {program}
+        chosen = earlier.pop()
+        if earlier or chosen is None or not (chosen is program or chosen.has_equal_files(program)):
+            raise OtherModulesError("the executor has run a setup with other files of the project: try again")
+        added = program.tops - chosen.tops
+        chosen.borrowed.update(dict.fromkeys(added, program))
+        chosen.tops |= added
+        if added and chosen is self.current:
+            self._hidden.update(_take(added))
+            unpickling.program_modules = chosen.tops
+        self._set_up.update(dict.fromkeys(places, ref(chosen)))
+        return chosen
 
     @property
     def state(self) -> ProcessState:
@@ -194,6 +243,7 @@ class LoadedPrograms:
         program, top = self.current, name.partition(".")[0]
         if program is None or top not in program.tops:
             return None
+        program = program.borrowed.get(top, program)
         places = path or [str(program.folder)]
         spec = PathFinder.find_spec(name, places, target)
         if spec is None or spec.origin is None:  # without its `__init__.py`, a package has no origin

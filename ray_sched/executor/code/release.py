@@ -27,7 +27,6 @@ from ray_sched.code.declarations import Declared
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
-from ray_sched.core.catalog.registry import GENERATED_MARK, check_new_name
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
 from ray_sched.errors import DeployError
 from ray_sched.executor.code.program_modules import LoadedPrograms
@@ -115,14 +114,11 @@ class LoadedRelease:
         if not own:
             raise DeployError(f"no function has the decorator @ray_sched.function in {', '.join(modules)}")
         for name, each in own.items():
-            self._check(name, each)
+            self._check_kind(name, each)
         declarations.deployed = frozenset(own)
         return own
 
-    def _check(self, name: str, declared: Declared) -> None:
-        check_new_name("a function", name)
-        if GENERATED_MARK in name:
-            raise DeployError(f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}")
+    def _check_kind(self, name: str, declared: Declared) -> None:
         if declared.kind not in ("", self._settings.kind):
             raise DeployError(
                 f"function {name!r} needs the kind of executor {declared.kind!r}: deploy its module as an "

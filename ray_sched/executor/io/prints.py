@@ -94,7 +94,7 @@ class Prints:
         self._lock = threading.RLock()
         self._pid = os.getpid()
         self._level = 0
-        """From which level on this process logs; 0 if it is not the executor's own."""
+        """From which level on this process logs; 0 if callers do not change that."""
 
     def capture(self) -> None:
         """Take over the process's standard output and error."""
@@ -103,6 +103,10 @@ class Prints:
         if logging.lastResort is not None:  # it writes to `sys.stderr` unless functions add handlers
             logging.lastResort.setLevel(logging.NOTSET)
             logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+
+    def keep_level(self) -> None:
+        """Ignore the levels of callers from now on: an app configures its own logging."""
+        self._level = 0
 
     def set_level(self, level: int) -> None:
         """Log from the same level on as the caller's program."""

@@ -37,6 +37,7 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor.code.program_modules import OtherModulesError
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
@@ -59,6 +60,8 @@ SHORT_S: Final = 0.001
 """Outcomes wait for those of the next runs, to share a status, if these usually take less time."""
 STORE_S: Final = 0.1
 """A long function waits up to this time until earlier results of the original protocol are stored."""
+SEND_S: Final = 0.1
+"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 RECEIPT_S: Final = 5.0
 """Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
 
@@ -66,7 +69,9 @@ RECEIPT_S: Final = 5.0
 class RunThread:
     """`run` is the thread's main function. `on_departed` is called when a departing executor has finished."""
 
-    def __init__(self, parts: Components, on_departed: Callable[[], None]) -> None:
+    def __init__(
+        self, parts: Components, on_departed: Callable[[], None], exit_process: Callable[[], None]
+    ) -> None:
         self.running = RunningFunctions(
             parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs
         )
@@ -80,6 +85,9 @@ class RunThread:
         """The pin whose function is being loaded."""
         self._parts = parts
         self._on_departed = on_departed
+        self._exit_process = exit_process
+        self._refused_pins: set[str] = set()
+        """Those that need a new process."""
         # These are used for each call.
         self._events = parts.events.queued
         self._load = parts.load
@@ -127,6 +135,7 @@ class RunThread:
         """This thread does it, because a `setup` may open connections that belong to their thread."""
         parts = self._parts
         assert parts.programs is not None
+        parts.prints.keep_level()
         setup = self.running.begin_setup(release.kind)
         caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
         try:
@@ -416,15 +425,39 @@ class RunThread:
         self.return_calls()
         self._reports.status()
         caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
+        failure: BaseException | None = None
         try:
             nesting.run(caller, partial(parts.functions.set_up, pin.name, parts.unlocked))
         except BaseException as error:  # it is the user's code
-            logger.warning("a setup has failed", extra=fields(function=name, error=kind_of(error)))
+            failure = error
         finally:
             load.loading = loading_before
             self.running.end(setup)
+        if isinstance(failure, OtherModulesError):
+            self._refuse_or_restart(pin)
+            return
+        if failure is not None:
+            logger.warning("a setup has failed", extra=fields(function=name, error=kind_of(failure)))
+        others = load.failed_setups.intersection(self._queue.functions) - {pin.name}
+        load.failed_setups = others if failure is None else others | {pin.name}
         load.setup_us = {pin.name: round((time.monotonic() - setup.began) * 1e6), **load.setup_us}
         self._handle(Loaded(pin))
+
+    def _refuse_or_restart(self, pin: internal.PinFunction) -> None:
+        """A pin needs a new process. If this one holds other pins, it first lets the other executors try."""
+        parts = self._parts
+        may_end = not self._queue.functions or pin.name in self._refused_pins
+        if not may_end or self.running.all or parts.async_calls.all or self._queue.waiting:
+            self._refused_pins.add(pin.name)
+            self._handle(Loaded(pin, cb.NO_RESOURCES))
+            return
+        logger.info("executor %s restarts, because a setup needs other modules than it has", parts.place)
+        self.return_calls()
+        parts.load.is_late = True
+        self._reports.status()
+        parts.original_answers.await_writes(parts.config.kvs.timeout_s)
+        parts.stopping.wait(SEND_S)
+        self._exit_process()
 
     def _reload(self, names: tuple[str, ...]) -> None:
         for name in names:

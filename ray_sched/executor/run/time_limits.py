@@ -11,21 +11,17 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Final
 
 from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.calling import Failed, StoppedError
 from ray_sched.executor.run.generators import UNREAD
-from ray_sched.executor.run.run_thread import RunThread
+from ray_sched.executor.run.run_thread import SEND_S, RunThread
 from ray_sched.executor.run.running import RunningFunction
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
-
-SEND_S: Final = 0.1
-"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 
 
 class TimeLimits:

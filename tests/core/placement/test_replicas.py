@@ -28,6 +28,8 @@ class Models(Group):
         self.load_us = int(load_s * 1e6)
         self.public: dict[str, FunctionSettings] = {}
         self.programs = {"program"}
+        self.failing: set[str] = set()
+        self.busy = 0.0
         self.pinning: Pinning | None = None
         super().__init__(executors)
         self.start_policy()
@@ -57,7 +59,11 @@ class Models(Group):
 
     def report(self, tid: int, **load: Any) -> list[RunRequest]:
         status = self.nodes[tid].status
-        load["setup_times"] = [RunTime(function=pin, microseconds=self.load_us) for pin in status.functions]
+        load["setup_times"] = [
+            RunTime(function=pin, microseconds=self.load_us, has_failed=pin in self.failing)
+            for pin in status.functions
+        ]
+        load["busy"] = self.busy if status.functions else 0.0
         if tid in self.loading:
             load |= {"loading": self.loading[tid], "open": 1}
         return super().report(tid, **load)
@@ -246,3 +252,40 @@ def test_a_pin_that_its_executor_does_not_begin_goes_to_another_one() -> None:
     group.later(PIN_TIMEOUT_S + 2)
     assert group.loading == {1: "f~v1"}
     assert functions(group.ready()) == ["f"]
+
+
+def test_a_new_version_whose_setup_fails_leaves_the_old_one_serving_and_tries_again() -> None:
+    group = Models(2, f=1)
+    group.ready()
+    group.later(1)
+    group.failing.add("f~v2")
+    group.register("f", 1, version=2)
+    group.ready()
+    group.later(IDLE_S / 2)
+    [run] = group.call()
+    assert run.header.pin == "f~v1"
+    group.finish(run)
+    group.later(IDLE_S / 2 + 5)
+    assert [*group.loading.values()] == ["f~v2"]
+    group.failing.clear()
+    group.ready()
+    assert [run.header.pin for run in group.call()] == ["f~v2"]
+
+
+def test_replicas_follow_a_lasting_load_although_no_call_waits() -> None:
+    def call_for(seconds: int, busy: float) -> int:
+        group.busy = busy
+        for _ in range(2 * seconds):
+            for run in group.call():
+                group.finish(run)
+            group.later(0.5)
+            group.ready()
+        return sum(map(len, group.all_pins()))
+
+    group = Models(3, f=1)
+    group.ready()
+    assert call_for(30, busy=0.6) == 1
+    assert call_for(10, busy=0.95) == 1  # a load takes 20 s
+    assert call_for(15, busy=0.95) == 2
+    assert call_for(2 * int(IDLE_S), busy=0.45) == 2
+    assert call_for(2 * int(IDLE_S), busy=0.2) == 1

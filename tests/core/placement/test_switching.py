@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.core.placement.scaling import needed_by_calls
 from ray_sched.errors import BadMessageError
 from tests.core.group import CHAIN, Group, functions, header, ids
 
@@ -70,3 +71,13 @@ def test_a_release_that_has_ended_leaves_no_queue() -> None:
     group.flush()
     group.later(1)
     assert "shop@1" not in {*group.dispatcher.waiting.lanes, *group.table.reporting}
+
+
+@pytest.mark.parametrize(("busy", "needed"), [(0.6, 1), (0.9, 2)])
+def test_a_release_gets_executors_by_how_busy_they_are(busy: float, needed: int) -> None:
+    group = Group()
+    serve(group, f="shop@1")
+    group.join(0, kind="shop@1")
+    group.finish(*group.call())
+    group.report(0, busy=busy)
+    assert needed_by_calls(group.dispatcher.waiting, group.table, {}, group.now) == {"shop@1": needed}
