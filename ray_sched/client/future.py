@@ -192,7 +192,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         super().set_result(result)
         # Only reading the result shows whether it is an error.
         if any(getattr(waiter, "stop_on_exception", False) for waiter in [*self._waiting]):
-            if callable(result) and self.large is None:  # it waits for the store, which this thread must not
+            if self.is_in_store:  # it waits for the store, which this thread must not
                 threading.Thread(target=self._wake_if_failed, name="result", daemon=True).start()
             else:
                 self._wake_if_failed()
@@ -259,6 +259,11 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def large(self) -> LargeResult | None:
         """Not for users."""
         return self._result if type(self._result) is LargeResult else None
+
+    @property
+    def is_in_store(self) -> bool:
+        """Not for users: True if the scheduler has only named the key of the result."""
+        return callable(self._result) and self.large is None
 
     @property
     def at_hand(self) -> bytes | None:

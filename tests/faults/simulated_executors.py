@@ -113,6 +113,7 @@ class Executor(_AnyExecutor):
         self.pid += 1
         self._is_ending = False
         self.origin, self.is_departing, self._keeping = f"{self.address}/{self.pid}", False, 0
+        self._written: set[str] = set()
         self._process = world.rng.getrandbits(64) if has_file else 0
         self._load = ExecutorLoad()
         self._waiting: list[RunRequest] = []
@@ -207,6 +208,14 @@ class Executor(_AnyExecutor):
             for name in orders.keep:
                 self._keeping += 1
                 self.after(self.world.rng.choice([0.001, 0.3]), self._keep, name)
+            for write in orders.writes:
+                self._keeping += 1
+                self.after(self.world.rng.choice([0.001, 0.3]), self._write, write)
+
+    def _write(self, order: pb.BlobWrite) -> None:
+        self._keeping -= 1
+        if (kept := self.machine.write(order, self, self._written)) is not None:
+            self._status(kept=[kept])
 
     def _keep(self, name: str) -> None:
         self._keeping -= 1
@@ -365,10 +374,12 @@ class Executor(_AnyExecutor):
             self._end(request, pb.Outcome(kind=pb.Outcome.INVALID))
         elif header.has_next:
             self._end(request, cb.Arguments(values=[result]).SerializeToString())
-        elif header.is_for_caller and work.is_large:
-            name = blob_name("ingress", self.session, request.number)
-            answer = self.machine.add(name, result.SerializeToString(), work, self.origin)
-            self._end(request, pb.Outcome(value=answer))
+        elif work.is_large and _may_be_blob(request):
+            name, content = blob_name("ingress", self.session, request.number), result.SerializeToString()
+            outcome = pb.Outcome(value=self.machine.add(name, content, work, self.origin))
+            if not header.is_for_caller or work.run_s >= 1:
+                outcome.stored = self.machine.add_copy(name, content)
+            self._end(request, outcome)
         elif header.is_for_caller and work.run_s >= 1:
             self._end(request, pb.Outcome(value=result.SerializeToString(), stored=b""))
         else:
@@ -448,3 +459,11 @@ class OriginalExecutor(_AnyExecutor):
             self.world.callers[to.address].on_message((value,))
         else:
             self.world.store.put(to.key, value)
+
+
+def _may_be_blob(request: RunRequest) -> bool:
+    """As `RunHeader.stay_bytes` for a client of today."""
+    header = request.header
+    if isinstance(request, OriginalRequest) or header.is_continued or header.to.address:
+        return False
+    return not (header.is_stored and header.is_step)

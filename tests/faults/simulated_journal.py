@@ -9,12 +9,14 @@ import marshal
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from ray_sched.core.calls.blobs import LOST
 from ray_sched.core.calls.inputs import BLOCKED, NOT_STORED, UNKNOWN
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
 from ray_sched.core.jobs.ledger import INTERRUPTED
 from ray_sched.core.jobs.rows import Row
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.answer_forms import is_blob
 from tests.faults import simulated_table as table
 from tests.faults.simulated_disk import FULL, NOT_SYNCED
 from tests.faults.simulated_executors import CRASHED
@@ -122,6 +124,12 @@ class Rules:
                 self.ended.remove(id)
                 work.was_made_again = True
                 check_loss(work, self._world)
+            case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
+                self._world.seen["a large result is lost before it is stored"] += 1
+                require(not change.may_repeat or work.has_files, "a lost result is made again", work)
+                check_loss(work, self._world)
+                work.endings.append(change.answer)
+                work.has_failed = True
             case table.ENDED if work:
                 self._check_end(work, change)
 
@@ -133,6 +141,7 @@ class Rules:
                 work.renewals += not work.is_kept
                 self._forget(id)
             elif not rows[id].ended_at:
+                work.was_made_again |= id in self.ended and is_blob(work.endings[-1])  # it was not stored yet
                 self.ended.discard(id)
                 answers = cb.Arguments.FromString(rows[id].inputs).inputs
                 work.ready_inputs = [self._world.named[each] for each in answers if answers[each]]

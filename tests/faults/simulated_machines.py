@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.core.calls.blobs import BLOBS, COPY
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -44,6 +44,24 @@ class Machine:
         work.makers.append(self)
         size = self._world.rng.choice([100_000, 5_000_000])
         return answer_forms.of_blob(cb.BlobRef(name=name, size=size, machines=[self.ip], origins=[origin]))
+
+    def add_copy(self, name: str, content: bytes) -> bytes:
+        """Write the copy of a result for the store, and return `Outcome.stored`."""
+        self.folder[name + COPY] = content
+        return answer_forms.of_blob(cb.BlobRef(name=name + COPY, size=100_000, machines=[self.ip]))
+
+    def write(self, order: pb.BlobWrite, writer: Process, written: set[str]) -> pb.KeptBlob | None:
+        """As `MachineBlobs._write`. `written` has the names that this process has written."""
+        world, name = self._world, order.blob.name
+        if name not in written:
+            if name not in self.folder:
+                return pb.KeptBlob(name=name, is_missing=True)
+            if world.now < max(world.store.down_until, writer.cut_until):
+                return None
+            world.seen["a machine stores a large result"] += 1
+            world.store.put(order.key, self.folder[name])
+            written.add(name)
+        return pb.KeptBlob(name=name)
 
     def open(self, ref: cb.BlobRef, reader: Process) -> bytes | None:
         """Return a result from here, from another machine or from the store. Raises TimeoutError."""

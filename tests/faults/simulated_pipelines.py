@@ -8,6 +8,7 @@ from typing import Final
 from ray_sched.client.calls import inputs, large_results
 from ray_sched.core.calls import results
 from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.core.calls.destination import ONCE
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress
@@ -114,7 +115,7 @@ class Pipelines:
             return
         for program in [each for each in self._programs if each.is_up and not each.was_taken_for_dead]:
             for future in [each for each in program.futures if each.large and each.work.makers == [machine]]:
-                is_stored = BLOBS + future.ref.name in stored
+                is_stored = BLOBS + future.ref.name in stored or ONCE + future.id in stored
                 require(
                     is_stored or future.work.is_lost,
                     "a machine leaves idle when the store has its results",
@@ -126,6 +127,8 @@ class Pipelines:
             for work in planned if program.is_up else ():
                 program.read(work)
                 program.drop(work)
+            for future in program.futures if program.is_up else ():  # those that it has found
+                program.drop(future.work)
 
     def check_freed(self) -> None:
         """All calls have ended, and all futures are dropped."""

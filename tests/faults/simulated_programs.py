@@ -6,9 +6,11 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.client.calls.arguments import ArgumentDependencies
+from ray_sched.client.calls.large_results import stored_or
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.future import LargeResult
@@ -16,6 +18,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.streams import Items
 from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
 from ray_sched.core.calls.programs import detached, program_of
 from ray_sched.core.executing.requests import RunRequest
@@ -120,6 +123,7 @@ class Future:
         self.reads = 0
         """How many are under way."""
         self.large: LargeResult | None = None
+        self.is_in_store = False
         self.at_hand: bytes | None = None
         self._raw = b""
         self._error: BaseException | None = None
@@ -143,6 +147,7 @@ class Future:
             self.large, self.ref, work.are_files_gone = result, read.args[1], True
             self._end()
             return
+        self.is_in_store = callable(result)
         try:
             result = result() if callable(result) else result
         except RaySchedError as error:
@@ -214,6 +219,8 @@ class Future:
 
     def raw(self, timeout_s: float) -> bytes:
         if self.large is not None:
+            if (stored := self._program.world.store.values.get(ONCE + self.id)) is not None:
+                return stored
             self._program.check_unknown(self.work)
             self._error = ExecutionError(UNKNOWN)
             raise self._error
@@ -284,12 +291,16 @@ class Program(Process):
         return next((each for each in self.futures if each.work is work and each.call.header), None)
 
     def drop(self, work: Work) -> None:
-        """Let go of a future. It is freed when it is done, and no open call and no read has it."""
-        if (future := self._future_of(work)) is None or future.is_dropped:
-            return
+        """Let go of the futures of a work. It has several if it has a key, or if it is a job."""
+        for future in [each for each in self.futures if each.work is work]:
+            self._drop(future)
+
+    def _drop(self, future: Future) -> None:
+        """A future is freed when it is done, and no open call and no read has it."""
+        work = future.work
         is_used = any(not each.is_done and work in each.work.inputs for each in self.futures)
         if not future.is_done or is_used or future.reads:
-            self.after(0.1, self.drop, work)
+            self.after(0.1, self._drop, future)
         elif future.large is not None:
             future.large, future.is_dropped = None, True
             self.calls.large_results.held.pop(future.id, None)
@@ -323,7 +334,8 @@ class Program(Process):
             elif answer_forms.is_blob(reply[0]):
                 self._fetch(future, answer_forms.blob_in(reply[0]))
             else:
-                self._on_read(future, reply[0])
+                store: Any = SimpleNamespace(get_bytes=self.world.store.values.get)
+                self._on_read(future, stored_or(reply[0], future.id, store))
 
         parts = [pb.Locate(id=future.id, unreachable=unreachable).SerializeToString(), message_types.LOCATE]
         self.send_request(0, parts, "locate", 2.0, on_reply)

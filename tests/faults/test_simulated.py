@@ -66,6 +66,8 @@ RARE = (
     "a large result is copied to another machine",
     "a large result is copied to the store",
     "a large result is gone",
+    "a machine stores a large result",
+    "a large result is lost before it is stored",
     "the store refuses a large result",
     "a program reads a large result",
     "an idle executor leaves",

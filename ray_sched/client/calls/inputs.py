@@ -41,7 +41,7 @@ def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: obje
     for name, future in needs.futures.items():
         call = sent.get(name)
         is_open = (call is not None and call.future is future) or _is_unwatched_job(name, future)
-        if is_open or _is_at_scheduler(name, future, owner):
+        if is_open or _is_at_scheduler(name, future, owner) or _has_row(name, future, needs):
             ids.append(name)
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
             results[name] = result
@@ -119,6 +119,13 @@ def _is_unwatched_job(name: str, future: Future[Any]) -> bool:
 
 def _is_at_scheduler(name: str, future: Future[Any], owner: object) -> bool:
     return future.large is not None and future.large.owner is owner and future.id == name
+
+
+def _has_row(name: str, future: Future[Any], needs: ArgumentDependencies) -> bool:
+    """Return whether the scheduler should know a call whose result is in the store. It does not if the call
+    has only shared the key of another one, which a refusal shows."""
+    is_kept = future.is_in_store and program_of(name).endswith(DETACHED)
+    return is_kept and future.id == name and not needs.refusals
 
 
 def value_of(future: Future[Any]) -> cb.Value:

@@ -26,12 +26,14 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.unused import when_unused
-from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
 from ray_sched.wire.message_types import LOCATE, RELEASE
 
 REQUEST_S: Final = 60.0
@@ -161,7 +163,7 @@ class LargeResults:
                     pause_s = min(1.5 * pause_s, LONGEST_PAUSE_S)
                     continue
                 if not answer_forms.is_blob(reply[0]):
-                    return reply[0]
+                    return stored_or(reply[0], id, kvs)
                 ref = answer_forms.blob_in(reply[0])
                 if (content := self._local(ref) or self._fetched(ref)) is not None:
                     return content
@@ -242,3 +244,15 @@ class LargeResults:
         self._fetcher.close()
         while self._folders:
             self._folders.popitem()[1].close()
+
+
+def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
+    """Return a result that is no longer a blob. The store keeps that of a job for longer than the scheduler
+    knows the job. Raises RaySchedError."""
+    key = answer_forms.stored_key(reply)
+    if not key and parse(cb.Value, reply).error.cause != cb.RemoteError.RESULT_LOST:
+        return reply
+    stored = kvs.get_bytes(key or ONCE + id)
+    if stored is None and key:
+        raise KvsError(f"the result was stored at key {key!r}, which is no longer there")
+    return stored or reply

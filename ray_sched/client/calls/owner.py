@@ -80,7 +80,9 @@ class Calls:
             connection, table, channel, sender, receiver, futures, stored, self.large_results
         )
         self._leaving = Leaving(connection, table, channel, sender, before_exit)
-        common = pb.CallHeader(caller=channel.caller, stay_bytes=peer.stay_bytes(is_near))
+        common = pb.CallHeader(
+            caller=channel.caller, stay_bytes=peer.stay_bytes(is_near), takes_kept_blobs=True
+        )
         headers = Headers(connection, self.large_values, common, peer.check_options, shows_prints)
         maker = CallMaker(
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,

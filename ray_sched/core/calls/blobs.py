@@ -7,6 +7,10 @@ machine leaves, or if somebody cannot fetch it.
 A blob is removed when nothing holds its call: no future of its caller, and no open call. A call with
 `retries` keeps its arguments, and its inputs stay in the table without their blobs. So it can be made again.
 
+A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
+copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
+and the blob only saves readers the way there.
+
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and tells a restarted Ingress of the copies.
 """
@@ -15,12 +19,14 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, Holder, Result
-from ray_sched.core.calls.effects import Effects
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
@@ -31,6 +37,8 @@ from ray_sched.wire.message_types import BLOB_ORDERS
 
 BLOBS: Final = "ray_sched/blobs/"
 """Prefix of the keys of blobs in the store."""
+COPY: Final = ".copy"
+"""Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400
 """The store removes a blob after this time, if the Ingress has failed to."""
 MAX_ORIGINS: Final = 3
@@ -40,10 +48,13 @@ REPEAT_S: Final = 2.0
 """Time after which an executor is told again to copy a blob to the store."""
 REFUSED_S: Final = 10.0
 """The same, after the store has refused it."""
+LINGER_S: Final = 10.0
+"""Time for which the blob of a stored result stays without a holder. A call that reads it often follows."""
 CLAIM_S: Final = 60.0
 """Time that a client has to look its futures up, once a restarted Ingress has heard from it."""
 FUTURES_S: Final = 86_400.0
 """Time for which the futures of a silent client count, since its computer may sleep."""
+LOST: Final = "its result was lost with its machine"
 
 
 def blob_prefix(scheduler: str) -> str:
@@ -60,18 +71,53 @@ def why_not_again(call: Call) -> str:
     header = call.header
     if not header.retries:
         return "give it `retries`, and the result is made again"
+    if header.is_kept and call.latest_event == STORE:
+        return "the store has not taken it"
     if call.marks or call.failures + header.fields.repetition >= header.retries:
         return "it has no `retries` left"
     return "its large arguments were not kept" if header.fields.has_files else ""
 
 
+def _has_reader(call: Call) -> bool:
+    """A job's program may have ended long ago. So its future counts only if it has confirmed the answer."""
+    holders = call.holders
+    is_doubtful = call.header.is_job and Holder.CALLER in holders
+    return Holder.CALL in holders or (Holder.FUTURE in holders and not is_doubtful)
+
+
+class Written(NamedTuple):
+    """How the write of a copy has ended."""
+
+    write: Write
+    error: str = ""
+    is_lost: bool = False
+    """True if the copy is gone, and the store does not have the result."""
+
+
 class Blob:
-    __slots__ = ("asked_at", "call", "error", "key", "machines", "name", "size")
+    __slots__ = (
+        "asked",
+        "asked_at",
+        "call",
+        "error",
+        "is_stored",
+        "key",
+        "machines",
+        "name",
+        "size",
+        "write",
+    )
 
     def __init__(self, call: Call, ref: cb.BlobRef) -> None:
         self.call, self.name, self.size, self.key = call, ref.name, ref.size, ref.key
         self.machines: dict[str, None] = {}
         """Those that have it, or that have got a call for which they fetch it."""
+        self.write: Write | None = None
+        """Set for a copy."""
+        self.is_stored = False
+        """True if the call's answer names a key of the store, and no longer this blob."""
+        self.asked: ExecutorSession | None = None
+        """The executor that was last told to copy it to the store."""
         self.asked_at = -math.inf
         self.error = ""
         """Why the store has refused it the last time."""
@@ -100,18 +146,23 @@ class Machine:
 
 
 class Blobs:
-    """`executor_timeout_s` is the time that executors have to report after a restart."""
-
-    def __init__(self, table: CallTable, effects: Effects, executor_timeout_s: float) -> None:
+    def __init__(self, config: Config, table: CallTable, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
         self.settled: list[Blob] = []
         """Those for which `keep` has ended, in whatever way. `Inputs` empties the list."""
+        self.copies: dict[Call, Blob] = {}
+        self.written: deque[Written] = deque()
+        """The owner passes these on."""
         self._table = table
         self._effects = effects
-        self._executor_timeout_s = executor_timeout_s
+        self._executor_timeout_s = config.scheduler.executor_timeout_s
+        """The time that executors have to report after a restart."""
+        self._result_ttl_s = config.kvs.result_ttl_s
         self._by_name: dict[str, Blob] = {}
         self._keeping: dict[Blob, None] = {}
+        self._lingering: deque[tuple[float, Blob]] = deque()
+        """The blobs of stored results, each with the time at which its holders are looked at."""
         self._to_remove = defaultdict[str, list[str]](list)
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
@@ -135,14 +186,18 @@ class Blobs:
         blob.machines[ip] = self._machine(ip, now).blobs[blob] = None
 
     def remove(self, call: Call) -> None:
-        if (blob := self.of.pop(call, None)) is None:
-            return
+        if (blob := self.of.pop(call, None)) is not None:
+            self._remove(blob)
+        if call in self.copies:
+            self._end_write(self.copies[call], "its result was removed")
+
+    def _remove(self, blob: Blob) -> None:
         self._by_name.pop(blob.name, None)
         self._settle(blob)
         for ip in blob.machines:
             del self.machines[ip].blobs[blob]
             self._to_remove[ip].append(blob.name)
-        if blob.key or blob.asked_at > -math.inf:  # the answer to `keep` may be lost
+        if blob.key or (blob.asked and not blob.write):  # the answer to `keep` may be lost
             self._effects.removals.append(BLOBS + blob.name)
         blob.machines, blob.key = {}, ""
 
@@ -173,16 +228,66 @@ class Blobs:
             cb.BlobRef(name=blob.name, size=blob.size, machines=blob.machines, origins=origins, key=blob.key)
         )
 
-    # --- copies in the store ---
+    # --- results that are kept ---
+
+    def write(self, write: Write, now: float) -> None:
+        """Let a machine carry out a write whose content names a copy. Its end is in `written`."""
+        assert write.call is not None
+        ref = answer_forms.blob_in(write.content)
+        copy = self.copies[write.call] = self._by_name[ref.name] = Blob(write.call, ref)
+        copy.write = write
+        for ip in ref.machines:
+            self.copy_to(copy, ip, now)
+        self._keeping[copy] = None
+        self._ask(copy, now)
+
+    def _end_write(self, copy: Blob, error: str, *, is_lost: bool = False) -> None:
+        assert copy.write is not None
+        del self.copies[copy.call]
+        self._remove(copy)
+        self.written.append(Written(copy.write, error, is_lost))
+
+    def on_stored(self, call: Call, now: float) -> None:
+        """A call's answer has become a key of the store."""
+        if (blob := self.of.get(call)) is None:
+            return
+        blob.is_stored = True
+        self._settle(blob)
+        self._lingering.append((now + LINGER_S, blob))
+        if blob.is_lost:
+            self.remove(call)
+
+    def _expire(self, now: float) -> None:
+        """Remove the blobs of stored results that no reader waits for. Their calls stay much longer."""
+        while self._lingering and self._lingering[0][0] <= now:
+            _, blob = self._lingering.popleft()
+            if self.of.get(blob.call) is not blob:
+                continue
+            if _has_reader(blob.call):
+                self._lingering.append((now + LINGER_S, blob))
+            else:
+                self.remove(blob.call)
+
+    # --- blobs in the store ---
 
     def keep(self, blob: Blob, now: float) -> None:
         """Let a machine copy a blob to the store. It is in `settled` when that has ended."""
-        if blob.machines and blob not in self._keeping:
+        if blob.machines and blob not in self._keeping and not blob.is_stored:
             self._keeping[blob] = None
             self._ask(blob, now)
 
+    def lasting_answer(self, call: Call) -> bytes:
+        """Return a call's answer for the journal: with the key of its blob, if the store has that."""
+        blob = self.of.get(call)
+        if blob is None or not blob.key:
+            return call.answer
+        return answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
+
     def on_unreachable(self, blob: Blob, key: str, now: float) -> None:
         """Somebody could not fetch a blob; with a `key`, not even from there in the store."""
+        if blob.is_stored:
+            self.remove(blob.call)
+            return
         if key == blob.key:
             blob.key = ""
         if not blob.key:
@@ -192,37 +297,64 @@ class Blobs:
         return blob in self._keeping
 
     def _ask(self, blob: Blob, now: float) -> None:
-        sessions = (each for ip in blob.machines for each in self.machines[ip].sessions)
-        if (session := next(sessions, None)) is not None:
-            blob.asked_at = now
-            self._order(session, pb.BlobOrders(keep=[blob.name]))
+        """Ask the same executor again if possible, because only that one knows what it has begun."""
+        ips = self.machines if blob.write and blob.key else blob.machines  # each can read it from the store
+        sessions = next(filter(None, (self.machines[ip].sessions for ip in ips)), None)
+        if sessions is None:
+            return
+        if blob.asked is None or blob.asked not in sessions:
+            blob.asked = min(sessions, key=lambda each: (each.is_departing, len(each.calls)))
+        blob.asked_at = now
+        if blob.write is None:
+            self._order(blob.asked, pb.BlobOrders(keep=[blob.name]))
+            return
+        write, ref = blob.write, cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
+        ttl_s = self._result_ttl_s if write.expires else 0
+        order = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
+        self._order(blob.asked, pb.BlobOrders(writes=[order]))
 
     def _on_kept(self, ip: str, kept: pb.KeptBlob, now: float) -> None:
         blob = self._by_name.get(kept.name)
         if blob is None:
-            self._effects.removals += [BLOBS + kept.name] * (not kept.is_missing and not kept.error)
+            if not (kept.is_missing or kept.error or kept.name.endswith(COPY)):
+                self._effects.removals.append(BLOBS + kept.name)
+        elif blob.write is not None:
+            self._end_write(blob, LOST if kept.is_missing else kept.error, is_lost=kept.is_missing)
         elif kept.is_missing:
             self._lose(blob, ip)
             if blob in self._keeping:
                 self._ask(blob, now)
         else:
-            blob.error, blob.asked_at, call = kept.error, now, blob.call
-            if not kept.error and not blob.key and call.has_ended:
+            blob.error, blob.asked_at = kept.error, now
+            if not kept.error and not blob.key and blob.call.has_ended:
                 blob.key = BLOBS + blob.name
-                answer = answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
-                self._table.transition([call], STORE, now, call.state, results=[Result(answer)])
+                self._record_key(blob, now)
             self._settle(blob)
+
+    def _record_key(self, blob: Blob, now: float) -> None:
+        """STORE also says that the call's write has ended. So if there is one, its end makes the record."""
+        call = blob.call
+        if Holder.WRITE not in call.holders and not blob.is_stored:
+            result = replace(call.result, answer=self.lasting_answer(call))
+            self._table.transition([call], STORE, now, call.state, results=[result])
 
     def _lose(self, blob: Blob, ip: str) -> None:
         if ip in blob.machines:
             del blob.machines[ip], self.machines[ip].blobs[blob]
-        if not blob.machines:
+        if blob.machines:
+            return
+        if blob.write is None:
             self._settle(blob)
+            if blob.is_stored:
+                self.remove(blob.call)
+        elif not blob.key:
+            self._end_write(blob, LOST, is_lost=True)
 
     def _settle(self, blob: Blob) -> None:
         if blob in self._keeping:
             del self._keeping[blob]
-            self.settled.append(blob)
+            if blob.write is None:
+                self.settled.append(blob)
 
     # --- machines ---
 
@@ -254,7 +386,7 @@ class Blobs:
         for name in names:
             if (blob := self._by_name.get(name)) is not None:
                 self.copy_to(blob, ip, now)
-            elif name.partition("-")[2] not in running:
+            elif name.removesuffix(COPY).partition("-")[2] not in running:
                 self._to_remove[ip].append(name)
 
     def may_leave(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
@@ -264,6 +396,8 @@ class Blobs:
         stays until the store has all others, which this begins.
         """
         machine = self._machine(session.address[0], now)
+        if any(copy.asked is session for copy in self.copies.values()):
+            return False
         if not any(stays for other, stays in machine.sessions.items() if other is not session):
             blobs = self._only_on(machine)
             if blobs and not {blob.call for blob in blobs}.isdisjoint(needed):
@@ -288,7 +422,7 @@ class Blobs:
         return [
             blob
             for blob in machine.blobs
-            if not blob.key
+            if not (blob.key or blob.is_stored)
             and ((first := self.machines[next(iter(blob.machines))]) is machine or not first.stays)
         ]
 
@@ -296,6 +430,7 @@ class Blobs:
         return self.machines.get(ip) or self.machines.setdefault(ip, Machine(now + self._executor_timeout_s))
 
     def tick(self, now: float) -> None:
+        self._expire(now)
         for ip, machine in [*self.machines.items()]:
             if not machine.sessions and now >= machine.until:
                 for blob in [*machine.blobs]:

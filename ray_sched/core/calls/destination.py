@@ -15,6 +15,8 @@ them. Removing a key that ends with a slash removes all below it. Any write rene
 RESULTS: Final = "ray_sched/results/"
 """Prefix of the keys at which the results of long calls are kept, by the call's id. The option `key` of a
 call leads to its result from here, too: there is `STORED` and the result's key."""
+SENT_WHOLE_BYTES: Final = 1 << 16
+"""A larger result that is stored for its caller is not sent, too: the caller reads it if it wants it."""
 LONG_CALL_S: Final = 1.0
 """The results of calls that ran for this time or longer are kept."""
 

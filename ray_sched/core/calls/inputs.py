@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.blobs import Blob, Blobs, why_not_again
+from ray_sched.core.calls.blobs import LOST, Blob, Blobs, why_not_again
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
@@ -28,7 +28,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 WAITS: Final = NeedsInputs()
-LOST: Final = "its result was lost with its machine"
 BLOCKED: Final = f"{LOST}; making it again needs the limit or the lock that this DAG has"
 FREED: Final = "its result is needed to make a lost one again, but was removed"
 UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"

@@ -8,6 +8,9 @@ where `blobs.py` says.
 | a key for the result, or no address | that key, or its id | after the write |
 | the option `key` or `detached` | `ONCE` and its id | at once |
 | run for `LONG_CALL_S` | `RESULTS` and its id | at once |
+
+The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
+programs are answered after that write.
 """
 
 from __future__ import annotations
@@ -16,11 +19,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from ray_sched.config import Config
-from ray_sched.core.calls.blobs import Blobs, HeldFutures
+from ray_sched.config import Config, SchedulerConfig
+from ray_sched.core.calls.blobs import LINGER_S, Blobs, HeldFutures
 from ray_sched.core.calls.call import Call, Header, Holder, Result
 from ray_sched.core.calls.callers import Callers, Recipient
-from ray_sched.core.calls.destination import ONCE, RESULTS
+from ray_sched.core.calls.destination import ONCE, RESULTS, SENT_WHOLE_BYTES
 from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.keys import CallKeys
@@ -31,13 +34,41 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
-SENT_WHOLE_BYTES: Final = 1 << 16
-"""A larger result that is stored for its caller is not sent, too: the caller reads it if it wants it."""
 RESTORED_S: Final = 3600.0
 """Time that clients have after a restart to ask for results that they had not confirmed."""
 UNCONFIRMED_S: Final = 5.0
 """Clients of 0.2 confirm nothing. A restarted Ingress repeats the answers that it sent within this time."""
 NOT_KEPT: Final = failure("its result went to the program that made the call, and no copy is kept")
+NOT_IN_STORE: Final = failure("its result is not in the store, which was full or did not answer")
+STORE_AWAY_S: Final = 10.0
+"""The store counts as away if no write has ended for this time."""
+
+
+class Backlog:
+    """Counts the results that are on their way to the store. They have the same limits as the queue."""
+
+    def __init__(self, limits: SchedulerConfig) -> None:
+        self._limits = limits
+        self._count = 0
+        self._bytes = 0
+        self._moved_at = 0.0
+
+    def add(self, write: Write, now: float) -> None:
+        if not self._count:
+            self._moved_at = now
+        self._count += 1
+        self._bytes += _size_of(write)
+
+    def remove(self, write: Write, now: float) -> None:
+        self._count -= 1
+        self._bytes -= _size_of(write)
+        self._moved_at = now
+
+    def is_stuck(self, now: float) -> bool:
+        """Return whether the store is away, and no further results may wait for it."""
+        limits = self._limits
+        is_full = self._count >= limits.max_waiting_calls or self._bytes >= limits.max_waiting_bytes
+        return bool(self._count) and is_full and now - self._moved_at >= STORE_AWAY_S
 
 
 class Results:
@@ -58,6 +89,7 @@ class Results:
         self.callers = Callers(effects, holds, config.scheduler.max_waiting_bytes, first_stream)
         self.keys = CallKeys(holds)
         self.futures = HeldFutures()
+        self.backlog = Backlog(config.scheduler)
         self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
         """Further clients that wait for a call, each with its own name for it. They ask again after a
         restart."""
@@ -65,7 +97,8 @@ class Results:
         """Calls that are answered when their results are stored."""
         self._restored: deque[tuple[float, Sequence[Call]]] = deque()
         self._unconfirmed: deque[tuple[float, Sequence[Call]]] = deque()
-        """Both hold calls until a time."""
+        self._lingering: deque[tuple[float, Sequence[Call]]] = deque()
+        """All three hold calls until a time."""
 
     def deliver(self, calls: list[Call], now: float) -> None:
         """Deliver the results of calls with one header, which have just ended."""
@@ -99,7 +132,7 @@ class Results:
     def add_blob(self, call: Call, inputs: Sequence[Call], now: float) -> None:
         """A call has ended with a large result. `deliver` follows."""
         self._blobs.add(call, inputs, now)
-        if not self.callers.has_departed(call.header.caller):
+        if not call.header.is_stored and not self.callers.has_departed(call.header.caller):
             self.futures.add(call.header.caller, call, now)
 
     def depart(self, caller: str, now: float) -> None:
@@ -128,9 +161,13 @@ class Results:
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
         """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
         is_own = resumes and to[0] == call.header.caller and name == call.id
-        if is_own and call in self._blobs.of:
+        blob = self._blobs.of.get(call) if is_own and not call.header.is_stored else None
+        is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
+        if blob is not None:
             self.futures.add(to[0], call, now)
-        if call.has_ended and call not in self._unwritten:
+            answer = self._blobs.answer(blob) if blob.is_stored else call.answer
+            self.callers.answer(to, [name], [answer], now, [call])
+        elif call.has_ended and not is_pending:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])
         elif isinstance(call.state, HandedOver):
             answer = answer_forms.will_be_at(call.header.key_of(call.id))
@@ -150,39 +187,47 @@ class Results:
             if not error:
                 self._answer_early(call, write.early_answer, now)
             return
-        if not isinstance(call.state, Ended):  # it was refused after all
+        self.backlog.remove(write, now)
+        if isinstance(call.state, Forgotten):  # it was refused after all
             self._unwritten.discard(call)
-            return
-        if call in self._unwritten:
-            self._unwritten.remove(call)
-            self._answer_after_write(call, write.key, error, now)
-        if call.header.is_kept:  # an error stays at hand, for the call's row
-            is_stored = not error and call.has_succeeded
-            self._note_stored(call, answer_forms.stored_at(write.key) if is_stored else call.answer, now)
-        elif not error and call.header.to.key and call.holders.keys() != {Holder.WRITE}:
-            self._note_stored(call, call.answer, now)  # or a restart would undo later writes to that key
+        elif is_current(write):
+            self._on_result_written(call, write.key, error, now)
         self._holds.release([call], Holder.WRITE, now)
 
-    def _answer_after_write(self, call: Call, key: str, error: str, now: float) -> None:
-        header, result = call.header, call.result
-        is_small = len(result.answer) <= SENT_WHOLE_BYTES
-        fits_in_row = header.is_job and not header.to.key and is_small
-        if error and not fits_in_row:
+    def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
+        header, result, at_key = call.header, call.result, answer_forms.stored_at(key)
+        is_large = answer_forms.is_blob(result.answer)
+        if header.is_stored and error and not _fits_in_row(call):
             lost = Result(failure(f"its result cannot be stored at the key {key!r}: {error}"))
             self._table.transition([call], STORE, now, Ended(pb.Outcome.FAILED, error), results=[lost])
-        is_of_other_sink = bool(result.stored) and not result.lattice_type
-        is_sent_whole = is_small or is_of_other_sink or bool(error)
-        self._answer(header, [call], [call.answer if is_sent_whole else answer_forms.stored_at(key)], now)
+            self._blobs.remove(call)
+        if header.is_stored:
+            self._unwritten.discard(call)
+            answer = call.answer if error or _is_sent_whole(result) else at_key
+            self._answer_caller(header, [call], [answer], now)
+        if not error and call.has_succeeded and (header.is_kept or (header.is_stored and is_large)):
+            self._note_stored(call, Result(at_key), now)
+            self._blobs.on_stored(call, now)
+            if is_large and not header.is_stored:
+                self._hold(self._lingering, [call], now + LINGER_S)
+        elif header.is_kept:  # an error stays at hand, for the call's row
+            self._note_stored(call, Result(self._blobs.lasting_answer(call)), now)
+        elif is_large and not header.is_stored:  # of a long call, whose caller has the blob
+            stored = b"" if error else at_key
+            self._note_stored(call, Result(self._blobs.lasting_answer(call), True, 0, stored), now)
+        elif not error and header.to.key and call.holders.keys() != {Holder.WRITE}:
+            self._note_stored(call, Result(call.answer), now)  # or a restart would undo later writes there
+        self._answer_watchers(call, now)
 
-    def _note_stored(self, call: Call, answer: bytes, now: float) -> None:
-        self._table.transition([call], STORE, now, call.state, results=[Result(answer)])
+    def _note_stored(self, call: Call, result: Result, now: float) -> None:
+        self._table.transition([call], STORE, now, call.state, results=[result])
 
     def expire(self, now: float) -> None:
         self.callers.expire(now)
         self.keys.expire(now)
         self._holds.release(self.futures.expire(now), Holder.FUTURE, now)
         self._blobs.tick(now)
-        for held in self._restored, self._unconfirmed:
+        for held in self._restored, self._unconfirmed, self._lingering:
             while held and held[0][0] <= now:
                 self._holds.release(held.popleft()[1], Holder.TIME, now)
 
@@ -214,18 +259,24 @@ class Results:
                 self._answer(header, [call], [call.answer], now)
 
     def _store(self, call: Call, now: float) -> None:
-        header, result, writes = call.header, call.result, self._effects.writes
+        header, result = call.header, call.result
         if header.is_stored or header.is_kept:
-            writes.append(_write_of(call, result))
-            call.add_holder(Holder.WRITE)
+            self._write(call, _write_of(call, result), now)
             if header.is_stored:
                 self._unwritten.add(call)
             if self._keep_key(call, now):
                 link = answer_forms.stored_at(header.key_of(call.id))
-                writes.append(Write(RESULTS + header.key, 0, link, True))
-        elif self._keeps_copies and header.to.reply_to:
-            writes.append(Write(RESULTS + call.id, 0, result.stored or result.answer, True, call))
-            call.add_holder(Holder.WRITE)
+                self._effects.writes.append(Write(RESULTS + header.key, 0, link, True))
+        elif self._keeps_copies and header.to.reply_to and not self.backlog.is_stuck(now):
+            self._write(call, Write(RESULTS + call.id, 0, result.stored or result.answer, True, call), now)
+
+    def _write(self, call: Call, write: Write, now: float) -> None:
+        call.add_holder(Holder.WRITE)
+        self.backlog.add(write, now)
+        if answer_forms.is_blob(write.content):
+            self._blobs.write(write, now)
+        else:
+            self._effects.writes.append(write)
 
     def _keep_key(self, call: Call, now: float) -> bool:
         """Return whether an ended call has a key that stays with it."""
@@ -237,6 +288,12 @@ class Results:
         return self.keys.has(call)
 
     def _answer(self, header: Header, calls: list[Call], values: list[bytes], now: float) -> None:
+        self._answer_caller(header, calls, values, now)
+        for call in calls if self._watchers else ():
+            if call not in self._blobs.copies:
+                self._answer_watchers(call, now)
+
+    def _answer_caller(self, header: Header, calls: list[Call], values: list[bytes], now: float) -> None:
         to = header.to
         if to.address:
             self._effects.to_callers += [(to.address, (value,)) for value in values]
@@ -244,14 +301,38 @@ class Results:
             self.callers.answer((header.caller, to.reply_to), [call.id for call in calls], values, now, calls)
             if not header.caller:
                 self._hold(self._unconfirmed, calls, now + UNCONFIRMED_S)
-        for call in calls if self._watchers else ():
-            for recipient, name in self._watchers.pop(call, ()):
-                self.callers.answer(recipient, [name], [_for_others(call)], now, [call])
+
+    def _answer_watchers(self, call: Call, now: float) -> None:
+        for recipient, name in self._watchers.pop(call, ()):
+            self.callers.answer(recipient, [name], [_for_others(call)], now, [call])
 
     def _hold(self, held: deque[tuple[float, Sequence[Call]]], calls: Sequence[Call], until: float) -> None:
         held.append((until, calls))
         for call in calls:
             call.add_holder(Holder.TIME)
+
+
+def is_current(write: Write) -> bool:
+    """Return False if the write's call has lost that result, and is made again or has ended anew."""
+    call = write.call
+    return call is not None and call.has_ended and write.content == (call.result.stored or call.answer)
+
+
+def _size_of(write: Write) -> int:
+    content = write.content
+    return answer_forms.blob_in(content).size if answer_forms.is_blob(content) else len(content)
+
+
+def _is_sent_whole(result: Result) -> bool:
+    if answer_forms.is_blob(result.answer):
+        return False
+    is_of_other_sink = bool(result.stored) and not result.lattice_type
+    return is_of_other_sink or len(result.answer) <= SENT_WHOLE_BYTES
+
+
+def _fits_in_row(call: Call) -> bool:
+    is_small = len(call.answer) <= SENT_WHOLE_BYTES and not answer_forms.is_blob(call.answer)
+    return call.header.is_job and not call.header.to.key and is_small
 
 
 def _write_of(call: Call, result: Result) -> Write:
@@ -268,6 +349,9 @@ def _writer(header: Header) -> str:
 def _for_others(call: Call) -> bytes:
     """Return the answer for other programs, which have neither the caller's modules nor its files."""
     result = call.result
-    if result.stored and not result.lattice_type and not call.header.is_stored:
+    is_plain = not (result.lattice_type or answer_forms.is_blob(result.stored))
+    if result.stored and is_plain and not call.header.is_stored:
         return result.stored
-    return NOT_KEPT if answer_forms.is_blob(call.answer) else call.answer
+    if not answer_forms.is_blob(call.answer):
+        return call.answer
+    return NOT_IN_STORE if call.header.is_kept else NOT_KEPT

@@ -136,7 +136,7 @@ TRANSITIONS: Final = {
     CANCEL: Move((Sent,), Sent),  # it stays there until its executor has stopped it
     STREAM: Move((Sent,), Sent),  # its caller has got an item
     GIVE_UP: Move((HandedOver,), HandedOver),  # an error is stored, unless there is a result
-    END: Move((Queued, Held, Sent, HandedOver), Ended),
+    END: Move((Queued, Held, Sent, HandedOver, Ended), Ended),  # again if its result is lost
     STORE: Move((Ended,), Ended),  # the store has the result; with a key, or of a job, only the store
     REMAKE: Move((Ended,), NeedsInputs),  # its large result is lost; this counts as a failed attempt
     FORGET: Move((Ended, HandedOver), Forgotten),

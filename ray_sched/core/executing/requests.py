@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header
-from ray_sched.core.calls.destination import Destination
+from ray_sched.core.calls.destination import SENT_WHOLE_BYTES, Destination
 from ray_sched.core.catalog.dag_plans import BEGIN
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -43,6 +43,16 @@ class RunHeader(Header):
             self.is_stored or self.is_kept or self.is_continued
         )
         """Whether only the calling program reads the result, which has its own modules and files."""
+        self.stay_bytes = self._stay_bytes()
+        """A result of this size or more is a blob; 0: none is."""
+
+    def _stay_bytes(self) -> int:
+        if self.as_json or self.is_continued or self.to.address:  # their readers need the bytes in a message
+            return 0
+        if self.is_stored:
+            return 0 if self.is_step else SENT_WHOLE_BYTES
+        is_understood = self.fields.takes_kept_blobs or not self.is_kept
+        return self.fields.stay_bytes if is_understood else 0
 
 
 _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)

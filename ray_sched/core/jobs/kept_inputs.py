@@ -91,7 +91,7 @@ class KeptInputs:
 
     def _copy(self, job: Call, source: Call, now: float) -> None:
         """Hold an input if it is large, and begin its copy if that is due."""
-        if (blob := self._owner.blobs.of.get(source)) is None:
+        if (blob := self._owner.blobs.of.get(source)) is None or blob.is_stored:
             return
         if source not in self._large.setdefault(job, {}):
             self._large[job][source] = None
@@ -99,7 +99,8 @@ class KeptInputs:
         has_failed = job.has_ended and job.outcome not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
         is_due = has_failed or (not job.has_ended and self._owner.mode.is_durable)
         if is_due and blob.machines and not (blob.key or blob.error):
-            self._owner.blobs.keep(blob, now)
+            if not (source.header.is_kept and Holder.WRITE in source.holders):  # that write is enough
+                self._owner.blobs.keep(blob, now)
             self.copying.add(job)
 
     def poll(self) -> None:

@@ -24,6 +24,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls import keys
 from ray_sched.core.calls.call import Call, Header, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.calls.states import (
     FORGET,
     GONE,
@@ -325,6 +326,7 @@ class Ledger:
     def _forget(self, call: Call, now: float) -> None:
         """Take an ended call out of the table, whoever holds it: another one may get its id."""
         if call.has_ended:
+            self.owner.blobs.remove(call)
             self._table.transition([call], FORGET, now, GONE)
         self._keys.remove(call, now)
         self._drop(call, now)
@@ -549,8 +551,8 @@ def _end_of(call: Call, ended: Ended) -> _Progress:
     was_sent = len(history) > 1 and history[1].event == SEND
     has_run = was_sent or ended.kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
     answer = call.answer if answer_forms.is_result(call.answer) else b""
-    if len(answer) > MAX_ANSWER_BYTES:
-        answer = failure(ended.error or "its result is not in the store, which was full or did not answer")
+    if len(answer) > MAX_ANSWER_BYTES or answer_forms.is_blob(call.answer):
+        answer = failure(ended.error) if ended.error else NOT_IN_STORE
     state = states.STATE_AFTER.get(ended.kind, states.FAILED)
     ended_at = history[0].at if history else call.changed_at
     return _Progress(state, call.failures + has_run, ended.error, answer, ended_at)

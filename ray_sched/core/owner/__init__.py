@@ -6,6 +6,7 @@ A part uses only those below it in this list. To tell one above, it leaves a not
 | --- | --- |
 | `restoring`, `stopping` | the start and the end of the Ingress |
 | `accepting`, `reports` | what clients and executors send |
+| `storing` | results that are lost on their way to the store, or pile up before it |
 | `steps` | what follows the end of a DAG's function |
 | `admission` | what a call waits for before it is queued |
 | `cancelling` | ending a call from outside |

@@ -148,7 +148,7 @@ class Accepting:
         fitting = self._fitting(header, arguments, now, is_held=False)
         refusals: Refusals = []
         if fitting < len(ids):
-            refusals += zip(ids[fitting:], itertools.repeat(self._limits.error()))
+            refusals += zip(ids[fitting:], itertools.repeat(self._why_full(header)))
             ids, arguments = ids[:fitting], arguments[:fitting]
         if ids:
             calls = self._table.add(header, ids, arguments, now, turn)
@@ -164,7 +164,7 @@ class Accepting:
         self._check_inputs(header, inputs)
         is_held = not all(self._table.calls[name].is_over for name in inputs)
         if not self._fitting(header, [arguments], now, is_held=is_held):
-            raise self._limits.error()
+            raise self._why_full(header)
         [call] = self._table.add(header, [id], [arguments], now, turn)
         self._table.set_inputs([call], [inputs], now)
         if header.is_delayed:
@@ -194,7 +194,16 @@ class Accepting:
     def _fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
         if header.is_delayed and self.due_at(header, now) - now > self._pauses.longest_timer_s:
             return len(arguments)  # such jobs need no memory yet
+        if self._mode.waits_for_store(header):
+            return 0
         return self._limits.fitting(header, arguments, now, is_held=is_held)
+
+    def _why_full(self, header: Header) -> QueueFullError:
+        if self._mode.waits_for_store(header):
+            return QueueFullError(
+                "the store does not answer, and too many results wait for it: try again later"
+            )
+        return self._limits.error()
 
     def due_at(self, header: Header, accepted_at: float) -> float:
         """Return when a call may have its first attempt."""

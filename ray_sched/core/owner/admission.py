@@ -25,7 +25,7 @@ from ray_sched.core.owner.attempts import NOT_SHARED, Attempts
 from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
-from ray_sched.core.owner.mode import GroupMode
+from ray_sched.core.owner.mode import STORE_PAUSE_S, GroupMode
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE
@@ -89,6 +89,9 @@ class Admission:
         """
         if not has_begun and not self._mode.may_start(call.header):
             self._cancellations.turn_away(call, now)
+            return
+        if self._mode.waits_for_store(call.header):
+            self._pauses.pause(call, now + STORE_PAUSE_S, now)
             return
         try:
             self._dispatcher.place([call], now, first=first, again=again)

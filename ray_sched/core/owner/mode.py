@@ -1,4 +1,4 @@
-"""Whether the group keeps its jobs, and whether it is stopping."""
+"""Whether the group keeps its jobs, whether it is stopping, and whether it waits for the store."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import Final
 from ray_sched.core.calls.call import Header
 
 STOPS: Final = "did not start before the group was stopped"
+STORE_PAUSE_S: Final = 5.0
+"""A call that waits for the store looks again after this time."""
 
 
 @dataclass
 class GroupMode:
-    """Only `Stopping` changes it."""
+    """Only `Stopping` and `Storing` change it."""
 
     is_durable: bool
     """True if jobs outlive the group."""
@@ -20,6 +22,12 @@ class GroupMode:
     """True if only those calls may start that running ones need."""
     is_turning_away: bool = False
     """True until all other calls have left the queue. No call may be sent meanwhile."""
+    is_store_stuck: bool = False
+    """As `Backlog.is_stuck` at the last heartbeat."""
+
+    def waits_for_store(self, header: Header) -> bool:
+        """Return whether a call must not start now, because its result would pile up with others."""
+        return self.is_store_stuck and (header.is_stored or header.is_kept) and not header.is_step
 
     def may_start(self, header: Header) -> bool:
         """Return whether a call may start now. A durable job can wait, even if a function has made it."""

@@ -34,6 +34,7 @@ from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.owner.steps import StepEnds
 from ray_sched.core.owner.stopping import Stopping
+from ray_sched.core.owner.storing import Storing
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules, Start
@@ -72,7 +73,7 @@ class CallOwner:
         self.rules = rules = Rules()
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
         self.sessions = sessions = Sessions(config, effects, unix_offset_s)
-        self.blobs = blobs = Blobs(table, effects, config.scheduler.executor_timeout_s)
+        self.blobs = blobs = Blobs(config, table, effects)
         self.holds = holds = Holds(table, blobs)
         self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
@@ -101,7 +102,8 @@ class CallOwner:
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts
         )
-        self._stopping = Stopping(mode, table, waiting, sessions, dag_runs, cancellations)
+        self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
+        self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
         self._restoring = Restoring(
             table, sessions, handed_over, results, blobs, inputs, pauses, dag_runs, admission
         )
@@ -109,6 +111,8 @@ class CallOwner:
 
     def _pass_on(self, now: float) -> None:
         """Give each notice to its part. Every method that may cause one ends with this."""
+        if self.blobs.written:
+            self._storing.end_writes(now)
         while self._notices:
             match self._notices.popleft():
                 case StepEnded(step):
@@ -237,6 +241,8 @@ class CallOwner:
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
         self.results.expire(now)
+        self._storing.tick(now)
+        self._pass_on(now)
 
     # --- the start and the end ---
 

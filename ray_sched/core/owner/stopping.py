@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Final
 
+from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
@@ -28,6 +29,7 @@ class Stopping:
         table: CallTable,
         waiting: WaitingCalls,
         sessions: Sessions,
+        blobs: Blobs,
         dag_runs: DagRuns,
         cancellations: Cancellations,
     ) -> None:
@@ -35,6 +37,7 @@ class Stopping:
         self._table = table
         self._waiting = waiting
         self._sessions = sessions
+        self._blobs = blobs
         self._dag_runs = dag_runs
         self._cancellations = cancellations
 
@@ -51,10 +54,10 @@ class Stopping:
         mode.is_turning_away = False
 
     def running(self) -> int:
-        """Return how many calls the group still waits for."""
+        """Return how many calls the group still waits for. It needs executors to store large results."""
         if self._mode.is_turning_away:  # the calls that are going to leave the queue count, too
             return max(1, self._waiting.count)
-        calls = itertools.chain(self._sessions.sent_calls(), self._waiting)
+        calls = itertools.chain(self._sessions.sent_calls(), self._waiting, self._blobs.copies)
         return len({self._dag_runs.whole(call) for call in calls})
 
     def end_calls(self, now: float) -> Work[None]:

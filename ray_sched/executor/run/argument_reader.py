@@ -158,12 +158,17 @@ class ArgumentReader:
             self._files.append(content)
             return partial(from_content, content)
         key, is_there = answer_forms.at_key(answer)
-        if (lattice := self._cache.get_many({key: False})[key]) is None:
+        if (lattice := self._cache.get_many({key: True})[key]) is None:
             if is_there:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
             self._missing_keys.check(request, [key])
             raise KeysMissingError([key])
-        return partial(_unless_error, key, partial(revealed, lattice, True, False))
+        return partial(self._stored_input, key, lattice)
+
+    def _stored_input(self, key: str, lattice: Lattice | CachedValue) -> Any:
+        value = revealed(lattice, True)
+        self._cache.keep(key, lattice, value)
+        return _unless_error(key, value)
 
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
@@ -250,11 +255,11 @@ class ArgumentReader:
             value = revealed(lattice, reference.deserialize, is_original)
             if reference.deserialize:
                 self._cache.keep(key, lattice, value)
-        return _unless_error(key, lambda: value)
+        return _unless_error(key, value)
 
 
-def _unless_error(key: str, load: Callable[[], Any]) -> Any:
-    if (error := as_error(value := load())) is not None:
+def _unless_error(key: str, value: Any) -> Any:
+    if (error := as_error(value)) is not None:
         raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
     return value
 

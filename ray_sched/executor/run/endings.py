@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
-from ray_sched.core.calls.blobs import blob_name
+from ray_sched.core.calls.blobs import COPY, blob_name
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
@@ -138,14 +138,16 @@ class Endings:
                     return pb.Outcome(kind=pb.Outcome.INVALID)
         if header.has_next:
             return within_limit(self._for_next(request, result))
-        result, size = unwrapped(result), 0
+        result = unwrapped(result)
+        wants_copy = is_long and request.items is None
         if (value := dumps_small(result, header.as_json)) is None:
             with self._unlocked:
-                value, size = self._serialized(request, result)
-            within_limit(value)
+                value = within_limit(self._serialized(request, result))
+        if answer_forms.is_blob(value):
+            return self._with_large_copy(request, result, value, wants_copy)
         if header.is_for_caller:
-            if not is_long or request.items is not None or max(size, len(value)) > MAX_KEPT_BYTES:
-                return pb.Outcome(value=value) if size else value
+            if not wants_copy or len(value) > MAX_KEPT_BYTES:
+                return value
             with self._unlocked:
                 copy = value if header.as_json else pickled(dumps, result)
             return pb.Outcome(value=value, stored=b"" if copy == value else copy)
@@ -155,20 +157,35 @@ class Endings:
         within_limit(value, len(stored))
         return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
 
-    def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, int]:
-        """Return a `Value`, and the size of its blob if the result stays on this machine."""
+    def _serialized(self, request: RunRequest, result: Any) -> bytes:
+        """Return a `Value`. That of a large result only names a blob."""
         header = request.header
         if header.as_json:
-            return to_json_value(result).SerializeToString(), 0
+            return to_json_value(result).SerializeToString()
         by_name = header.is_for_caller and is_private(request.function)
-        if header.is_for_caller and (least := header.fields.stay_bytes) and may_be_large(result):
+        if header.stay_bytes and not isinstance(request, OriginalRequest) and may_be_large(result):
             parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
-            if (size := shared_files.size_of(parts)) >= least:
-                owner = request.owner
-                name = blob_name(owner.address, owner.session, request.number)
-                if (blob := self._blob(request, name, parts)) is not None:
-                    return blob, size
-        return pickled(partial(dumps, by_name=by_name), result), 0
+            is_large = shared_files.size_of(parts) >= header.stay_bytes
+            if is_large and (blob := self._blob(request, _blob_name(request), parts)) is not None:
+                return blob
+        return pickled(partial(dumps, by_name=by_name), result)
+
+    def _with_large_copy(
+        self, request: RunRequest, result: Any, answer: bytes, wants_copy: bool
+    ) -> pb.Outcome:
+        """Return the outcome for a blob. If the store needs the result, a second blob has it in the form that
+        all programs can read."""
+        may_be_copied = self._blobs.keeps_copies and answer_forms.blob_in(answer).size <= MAX_KEPT_BYTES
+        if request.header.is_for_caller and not (wants_copy and may_be_copied):
+            return pb.Outcome(value=answer)
+        with self._unlocked:
+            value = pickled(dumps, result)
+        lattice = self._lattice(request, result, value)
+        content = within_limit(value if lattice is None else lattice.serialize())
+        with self._unlocked:
+            copy = self._blob(request, _blob_name(request) + COPY, [memoryview(content)])
+        lattice_type = 0 if lattice is None else lattice.type
+        return pb.Outcome(value=answer, lattice_type=lattice_type, stored=copy or content)
 
     def _blob(self, request: RunRequest, name: str, parts: Sequence[memoryview]) -> bytes | None:
         """Write a blob, and return the answer that names it; None if it has no room anywhere."""
@@ -276,6 +293,10 @@ class Endings:
                 function=request.function,
             )
         return f"{name}: {message}", traceback, value
+
+
+def _blob_name(request: RunRequest) -> str:
+    return blob_name(request.owner.address, request.owner.session, request.number)
 
 
 def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:

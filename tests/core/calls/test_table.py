@@ -47,7 +47,7 @@ LEGAL = {
     NeedsInputs: WHILE_HELD,
     Sent: {"return", "retry", "hold", "cancel", "stream", "end"},
     HandedOver: {"return", "give up", "end", "forget"},
-    Ended: {"store", "remake", "forget"},
+    Ended: {"end", "store", "remake", "forget"},
 }
 WAYS = [[], ["hold"], ["expand"], ["end", "remake"], ["send"], ["hand over"], ["end"]]
 

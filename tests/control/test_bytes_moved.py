@@ -1,0 +1,175 @@
+"""How many bytes travel for one large result that only the next call reads, on one machine.
+
+The whole group is in this process, so the kernel's counters of its TCP connections have all traffic.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+import ray_sched
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.config import Config
+from ray_sched.core.calls.destination import LONG_CALL_S, ONCE, RESULTS
+from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.kvs.client import KvsClient
+from ray_sched.serialization.values import dumps
+from ray_sched.wire import ports
+from tests.control.in_process import group
+from tests.control.neighbours import HOST
+from tests.waiting import WAIT_S, eventually
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it reads Linux's TCP_INFO")
+
+SIZE = 8_000_000
+OVERHEAD = 200_000
+"""Bytes of calls, functions and statuses."""
+BYTES_RECEIVED = struct.Struct("=128xQ")
+"""`tcpi_bytes_received` in `struct tcp_info`."""
+INGRESS_PORTS = {port.number for port in ports.SCHEDULER}
+
+
+class Moved(NamedTuple):
+    in_all: int
+    to_ingress: int
+
+
+def received() -> dict[tuple[Any, Any], int]:
+    """Return the bytes that each connection of this process has received, by both its addresses."""
+    counts = {}
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                with socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as each:
+                    info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
+                    [counts[each.getsockname(), each.getpeername()]] = BYTES_RECEIVED.unpack(info)
+    return counts
+
+
+def moved_by(work: Callable[[], object]) -> Moved:
+    before = received()
+    work()
+    new = {ends: count - before.get(ends, 0) for ends, count in received().items()}
+    to_ingress = [count for ((_, port, *_), _), count in new.items() if port in INGRESS_PORTS]
+    moved = Moved(sum(new.values()), sum(to_ingress))
+    print(moved)
+    return moved
+
+
+class Machine:
+    def __init__(self, stack: ExitStack, folder: Path) -> None:
+        config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+        stack.enter_context(group(config))
+        executor = ExecutorServer(config, 0)
+        executor.start()
+        stack.callback(executor.stop)
+        self.client = client = stack.enter_context(contextlib.closing(ray_sched.connect(HOST)))
+        self.kvs = stack.enter_context(KvsClient(HOST, HOST))
+        self.make = client.function(lambda pause_s=0.0: time.sleep(pause_s) or np.ones(SIZE // 8))
+        self.total = client.function(lambda values: int(values.sum()))
+        assert self.total(np.ones(1)).result(WAIT_S) == 1
+
+    def consume(self, future: Any, key: str = "") -> None:
+        """Let a call read a result, and wait until the store has that at a key."""
+        assert self.total(future).result(WAIT_S) == SIZE // 8
+        if key:
+            eventually(lambda: self.kvs.existing([key]), "the result is stored")
+
+    def has_plain_value(self, key: str) -> bool:
+        """Return whether the store has the result as original programs read it."""
+        return self.kvs.get_bytes(key) == dumps(np.ones(SIZE // 8))
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    with ExitStack() as stack:
+        yield Machine(stack, tmp_path)
+
+
+def test_futures_move_nothing(machine: Machine) -> None:
+    assert moved_by(lambda: machine.consume(machine.make())).in_all < OVERHEAD
+
+
+PRODUCERS: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "long call": (lambda make: make(1.1 * LONG_CALL_S), RESULTS),
+    "key": (lambda make: make.options(key="once")(), ONCE),
+    "detached": (lambda make: make.options(detached=True)(), ONCE),
+    "job": (lambda make: make.enqueue(), ONCE),
+}
+"""How a call is made, and the prefix of the key of its result."""
+
+
+@pytest.mark.parametrize("has_ended", [False, True], ids=["open", "ended"])
+@pytest.mark.parametrize("producer", PRODUCERS)
+def test_a_kept_result_moves_once_to_the_store(machine: Machine, producer: str, has_ended: bool) -> None:
+    produce, prefix = PRODUCERS[producer]
+    keys = []
+
+    def work() -> None:
+        future = produce(machine.make)
+        keys.append(prefix + future.id)
+        if has_ended:
+            eventually(lambda: machine.kvs.existing(keys), "the result is stored")
+            assert future.done(WAIT_S)
+        machine.consume(future, keys[0])
+
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value(keys[0])
+
+
+def test_the_job_of_another_program_is_an_input_that_stays_out_of_the_ingress(machine: Machine) -> None:
+    job = machine.make.enqueue()
+    eventually(lambda: machine.kvs.existing([ONCE + job.id]), "the result is stored")
+    with contextlib.closing(ray_sched.connect(HOST)) as other:
+        found = other.future(job.id)
+        assert found.done(WAIT_S)
+        totals = other.function(lambda values: int(values.sum()))
+        assert totals(np.ones(1)).result(WAIT_S) == 1
+        moved = moved_by(lambda: [totals(found).result(WAIT_S) for _ in range(3)])
+    assert moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+
+
+def test_a_result_key_is_written_and_read_past_the_ingress(machine: Machine) -> None:
+    moved = moved_by(lambda: machine.consume(machine.make.call(response_key="chosen")))
+    assert moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value("chosen")
+
+
+def test_other_programs_read_a_kept_result_from_the_store(machine: Machine) -> None:
+    def work() -> None:
+        job = machine.make.enqueue(0.2)
+        with contextlib.closing(ray_sched.connect(HOST)) as other:
+            assert other.future(job.id).result(WAIT_S).sum() == SIZE // 8
+
+    assert moved_by(work).to_ingress < OVERHEAD
+
+
+@pytest.mark.parametrize("producer", ["future", *PRODUCERS])
+def test_with_full_folders_results_go_straight_to_the_store(
+    machine: Machine, producer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_room(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def work() -> None:
+        future = produce(machine.make)
+        machine.consume(future, prefix and prefix + future.id)
+        assert future.result(WAIT_S).sum() == SIZE // 8
+
+    monkeypatch.setattr(ResultFolder, "add", no_room)
+    produce, prefix = PRODUCERS.get(producer, (lambda make: make(), ""))
+    assert moved_by(work).to_ingress < OVERHEAD
