@@ -50,8 +50,8 @@ class Caller:
 
     depth: int
     """The depth of its own call."""
-    make_room: Callable[[], AbstractContextManager[None]]
-    """Returns a context in which the executor may run other calls."""
+    make_room: Callable[..., AbstractContextManager[None]]
+    """Returns a context in which the executor may run deeper calls; with the argument True, all calls."""
     program: str = ""
     """The id of the program that called it; "" if it has none."""
     library: Any = None
@@ -175,6 +175,12 @@ def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
     function = current()
     return _NO_ROOM_NEEDED if function is None else function.make_room()
+
+
+def waiting_for_reader() -> AbstractContextManager[None]:
+    """Return a context in which a generator waits for its reader, who may wait for a call of any depth."""
+    function = current()
+    return _NO_ROOM_NEEDED if function is None else function.make_room(True)
 
 
 def pause_for_polling() -> float:

@@ -19,6 +19,8 @@ CHANGE: Final = 1.5
 OVERHEAD_US: Final = 1.0
 """Is added to each run time, so that none is 0."""
 FUNCTIONS: Final = 10_000
+FOR_READER: Final = -1
+"""The depth with which a generator waits that has paused for long. Every call is deeper."""
 
 
 class Utilization:
@@ -51,7 +53,7 @@ class Utilization:
 class ExecutorLoad:
     def __init__(self) -> None:
         self.waits: list[int] = []
-        """The depths of the calls whose functions wait for other calls."""
+        """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.async_depth = 0
         """Less deep calls have no room because of async calls."""
         self.is_late = False
@@ -117,6 +119,8 @@ class ExecutorLoad:
         """Put the load into a status. `runs` returns how many functions run or are ready to run."""
         status.open = runs()
         status.least_depth = self.least_depth
+        if self.waits and not status.least_depth:
+            status.least_depth, status.takes_any = 1, True
         status.is_late = self.is_late
         if self.loading:
             status.loading = self.loading

@@ -313,7 +313,7 @@ class Dispatcher:
                 return for_any, for_any.first(), None
         for executor in executors.deep_room:
             for queue in lanes[executor.kind]:
-                if queue.deepest >= max(1, executor.least_depth):
+                if queue.deepest >= (0 if executor.takes_any else max(1, executor.least_depth)):
                     return queue, queue.first(), executor
             if not executor.least_depth:  # it is reserved
                 admitted = [(q, call, executor) for q in lanes[executor.kind] if (call := self._admitted(q))]

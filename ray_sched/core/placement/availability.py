@@ -123,7 +123,7 @@ class Availability:
             status.is_late,
             status.busy,
         )
-        executor.loading = status.loading
+        executor.loading, executor.takes_any = status.loading, status.takes_any
         if executor.setups:
             executor.set_up = frozenset(each.function for each in status.setup_times if not each.has_failed)
             self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
@@ -197,7 +197,7 @@ class Availability:
         self.reporting[executor.kind].discard(executor)
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
-        executor.loading = ""
+        executor.loading, executor.takes_any = "", False
         executor.runs.clear()
         self._update_room(executor)
 

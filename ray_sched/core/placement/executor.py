@@ -116,6 +116,8 @@ class Executor:
     """Its unfinished runs from other schedulers."""
     least_depth: int = 0
     """It can only run calls of this depth or deeper, because a function there waits for another call."""
+    takes_any: bool = False
+    """In spite of `least_depth`, if no other executor has room: only paused generators wait there."""
 
     def __post_init__(self) -> None:
         self.address = (self.ip, self.tid)

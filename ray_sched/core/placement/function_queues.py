@@ -151,9 +151,13 @@ class FunctionQueues:
         able = [
             each
             for each in candidates
-            if (each.has_room or (each in table.deep_room and queue.deepest >= each.least_depth))
+            if (
+                each.has_room
+                or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
+            )
             and not (is_small and each.batch_runs)
         ]
+        able = [each for each in able if not each.takes_any] or able
         if (executor := self._choose(queue, able)) is None:
             return None
         if pin and all(each is executor or each.runs for each in candidates):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from collections import deque
@@ -24,6 +25,8 @@ from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS
 
 SILENT_S: Final = 60.0
 """A paused generator is closed if its caller has not reported for this time. Slow readers report, too."""
+STALLED_S: Final = 1.0
+"""After a pause of this length, the executor takes calls for which no other one has room."""
 PAUSE_S: Final = 0.02
 UNREAD: Final = "was cancelled, because nobody reads its items"
 
@@ -55,10 +58,23 @@ class Generators:
             for item in items:
                 self._add(stream, item)
                 if not self._may_go_on(stream):
-                    with nesting.waiting():
-                        while not self._may_go_on(stream):
-                            stream.changed.wait(PAUSE_S)
-                            stream.changed.clear()
+                    self._pause(stream)
+
+    def _pause(self, stream: _ItemStream) -> None:
+        with nesting.waiting():
+            if self._wait(stream, time.monotonic() + STALLED_S):
+                return
+        with nesting.waiting_for_reader():
+            self._wait(stream, math.inf)
+
+    def _wait(self, stream: _ItemStream, until: float) -> bool:
+        """Wait for room, until this time at the latest. Return whether there is room."""
+        while not self._may_go_on(stream):
+            if time.monotonic() >= until:
+                return False
+            stream.changed.wait(PAUSE_S)
+            stream.changed.clear()
+        return True
 
     async def send_async(self, request: RunRequest, items: AsyncGenerator[Any, None]) -> None:
         """As `send`."""

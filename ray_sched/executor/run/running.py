@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from ray_sched.core.executing.events import Run
-from ray_sched.core.executing.load import ExecutorLoad
+from ray_sched.core.executing.load import FOR_READER, ExecutorLoad
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 
@@ -37,6 +37,8 @@ class RunningFunction:
     """How many of its threads wait for other calls."""
     waits: int = 0
     """How often it has begun to wait."""
+    waiting_depth: int = 0
+    """While it waits: only deeper calls may run."""
 
 
 class RunningFunctions:
@@ -110,11 +112,11 @@ class RunningFunctions:
         if self.all:
             self._changed.notify_all()
         if function.waiting_threads:  # it has started threads that still wait
-            self._waiting_depths.remove(function.depth)
+            self._waiting_depths.remove(function.waiting_depth)
 
     @contextlib.contextmanager
-    def waiting(self, function: RunningFunction) -> Iterator[None]:
-        """Run other calls while a thread of this function waits for a call."""
+    def waiting(self, function: RunningFunction, for_reader: bool = False) -> Iterator[None]:
+        """Run other calls while a thread of this function waits for a call, or for its reader."""
         with self._lock:
             function.waiting_threads += 1
             if function.waiting_threads == 1 and function in self.all:
@@ -125,7 +127,8 @@ class RunningFunctions:
                     name="executor-nested",
                     daemon=True,
                 ).start()
-                self._waiting_depths.append(function.depth)
+                function.waiting_depth = FOR_READER if for_reader else function.depth
+                self._waiting_depths.append(function.waiting_depth)
                 self._load.is_late = False
                 self._report()
             self._changed.notify_all()
@@ -136,7 +139,7 @@ class RunningFunctions:
             with self._lock:
                 function.waiting_threads -= 1
                 if not function.waiting_threads and function in self.all:
-                    self._waiting_depths.remove(function.depth)
+                    self._waiting_depths.remove(function.waiting_depth)
                     self._report()
                     self._wake()  # the thread that took over
                     self._take_back(function, before)
