@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import ray_sched
+from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
 SERVE_PORT: Final = 8299
 POLL_S: Final = 0.02
@@ -91,6 +92,7 @@ def ours() -> Iterator[Deployer]:
 
 @contextlib.contextmanager
 def ray_serve() -> Iterator[Deployer]:
+    os.environ.update(OWN_CLUSTER)  # the settings of our own Ray cluster
     ray, serve = import_module("ray"), import_module("ray.serve")
     address = ray.init("local", include_dashboard=False, log_to_driver=False).address_info["address"]
     try:

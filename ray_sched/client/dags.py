@@ -77,6 +77,8 @@ class _Registration:
         with self._lock:
             snapshot = Snapshot(self.function)
             calls = tracing.trace(self.function, self.signature)
+            for call in calls:
+                call.function = call.function and call.function.for_dag(self._client)
             functions: list[cb.Function] = []
             links: list[tuple[str, str]] = []
             inputs: dict[str, list[int]] = {}

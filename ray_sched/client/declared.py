@@ -221,6 +221,12 @@ class DeclaredFunction(RemoteFunction[P, R]):
         remote: RemoteFunction[P, R] = self._declaration.remote(client)
         return remote if remote._options is self._options else remote.with_options(self._options)
 
+    def for_dag(self, client: Session) -> RemoteFunction[P, R]:
+        name = self._declaration.name
+        if name is None or not _is_deployed(client, name):
+            return self
+        return RemoteFunction(client, name, function=client.stored_function(name))  # it calls by name
+
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         if tracing.current() is not None and super().has_options:
             raise InvalidDagError(f"{self!r} has options: in a DAG, use those of the DAG instead")
@@ -382,7 +388,7 @@ class _Declaration:
         return Snapshot(self.function)
 
 
-def _is_deployed(client: Client, name: str) -> bool:
+def _is_deployed(client: Session, name: str) -> bool:
     return name in declarations.deployed or bool(client.kvs.get_bytes(DEPLOYED + name))
 
 

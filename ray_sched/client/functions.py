@@ -195,6 +195,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """Return the function with a client. Only one from `ray_sched.function` has none of its own."""
         return self
 
+    def for_dag(self, client: Session) -> RemoteFunction[P, R]:
+        """Return the function of which a DAG contains a copy."""
+        return self
+
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the function on an executor."""
         if (trace := tracing.current()) is not None:

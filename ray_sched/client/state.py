@@ -104,8 +104,8 @@ class State:
             total += (count if sign == "+" else -count) << DIGIT_BITS * int(place)
         return total
 
-    def delete(self, key: str) -> None:
-        """Delete a value, counter, set or dictionary, with all its keys in the store."""
+    def delete(self, key: str) -> bool:
+        """Delete a value, counter, set or dictionary, with all its keys. Return whether it existed."""
         held = self.kvs.get(key)
         if isinstance(held, SingleCausal):
             self.kvs.remove(key + GENERATION)
@@ -113,6 +113,7 @@ class State:
             with contextlib.suppress(BadMessageError):  # it is a set
                 SharedDict(self, key).clear()
         self.kvs.remove(key)
+        return held is not None
 
 
 def _state_of(client: Any) -> State:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
@@ -10,6 +11,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
@@ -92,10 +94,13 @@ class StoredValues(Session):
     def delete(self, key: str) -> None:
         """Delete a value, counter, set or dictionary. An original Anna deletes only values from `put`.
 
+        It does not delete a function: use `remove` for that.
+
         Raises:
             KvsError: The store refused the request.
         """
-        self.state.delete(check_name("a key", key))
+        if not self.state.delete(check_name("a key", key)) and self.kvs.existing([FUNCTIONS + key]):
+            warnings.warn(f"{key!r} is a function, which stays: use client.remove({key!r})", stacklevel=2)
 
     def counter(self, key: str) -> Counter:
         """Return a number to which many programs and functions can add at the same time.

@@ -153,7 +153,11 @@ def _kind(config: Config, name: str) -> _Kind:
 
 
 def _kind_of_release(config: Config, name: str, wanted: WantedRelease, before: _Kind | None) -> _Kind:
-    settings = config.kinds.get(wanted.kind, KindConfig())
+    if wanted.kind not in config.kinds:
+        return _Kind(
+            KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
+        )
+    settings = config.kinds[wanted.kind]
     most: float = settings.max_count or math.inf
     if wanted.most is not None:
         most = wanted.most
@@ -161,8 +165,6 @@ def _kind_of_release(config: Config, name: str, wanted: WantedRelease, before: _
         most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
     if before is not None:
         return replace(before, least=wanted.least, most=most, release=wanted)
-    if wanted.kind not in config.kinds:
-        return _Kind(settings, Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted)
     to_add = ray_nodes.to_add(settings, not config.ray_address)
     if 0 < config.executor.max_count <= config.executors_on_host:
         to_add = "raise executor.max_count, because an app needs executors of its own"

@@ -65,6 +65,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.answer_forms import stored_key
 from ray_sched.wire.apps_pb2 import DeployedFunction
+from ray_sched.wire.codec import check_names
 
 log = logging.getLogger(__name__)
 
@@ -278,6 +279,7 @@ class Catalog:
 
     def check_deployable(self, name: str) -> None:
         """Raise BadMessageError if a deployed function cannot have this name."""
+        check_names(self._max_name_bytes, name)
         check_new_name("a function", name)
         self._store.check_function_name(name)
         if is_private(name):

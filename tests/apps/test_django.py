@@ -47,6 +47,8 @@ def test_only_deploy_and_rollback_change_what_jobs_run(shop: Shop, client: Clien
         shop.write({"shop/tasks.py": (shop.folder / "shop/tasks.py").read_text().replace(").vat", ").name")})
         assert client.future(old_website.buy("c")).result() == 21
     assert client.function("shop.tasks.order")("d").result() == 21
+    in_dag = "import ray_sched; print(ray_sched.connect().dag(lambda name: tasks.order(name))('e').result())"
+    assert shop.python(in_dag) == "21"
     assert client.kvs.get(FUNCTIONS + "shop.tasks.order") == stored
     with pytest.raises(ray_sched.RefusedError, match="is deployed"):
         client.function(abs, name="shop.tasks.order")

@@ -113,9 +113,9 @@ def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_ne
         ("import threading; threading.Event().wait()", {"timeout_s": 1}, "not ready within 1 s"),
         ("import ray_sched; ray_sched.function(abs, name='f')", {}, "no function has the decorator"),
         (
-            "import ray_sched\n@ray_sched.function(name='f~1')\ndef f(): ...",
+            "import ray_sched\n@ray_sched.function(name='f' * 9999)\ndef f(): ...",
             {},
-            "cannot have '~' in its name",
+            "the limit is 1024",
         ),
         ("", {"kind": "gpu"}, "no executor can start: use a machine with a GPU"),
     ],
@@ -149,6 +149,8 @@ def test_a_registered_function_can_be_removed(client: Client) -> None:
     client.function(abs, name="gone")
     by_name = ray_sched.RemoteFunction(client, "gone")
     assert by_name(-1).result() == 1
+    with pytest.warns(UserWarning, match="use client.remove"):
+        client.delete("gone")
     client.remove("gone")
     assert client.list("gone") == []
     with pytest.raises(ray_sched.FunctionNotFoundError):
