@@ -1,0 +1,53 @@
+"""What an executor does with large results that are kept."""
+
+from __future__ import annotations
+
+import os
+import queue
+from contextlib import closing
+
+import pytest
+
+from ray_sched.executor.state.machine_blobs import MachineBlobs
+from ray_sched.kvs.lattices import SetLattice
+from ray_sched.serialization.values import dumps, loads
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from tests.executor.bench import Bench
+from tests.waiting import WAIT_S
+
+LARGE = 100_000
+
+
+@pytest.mark.parametrize("is_understood", [False, True])
+def test_a_kept_result_is_a_blob_only_for_a_client_that_follows_it(bench: Bench, is_understood: bool) -> None:
+    bench.register("random", lambda library: os.urandom(LARGE))
+    bench.start()
+    caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "takes_kept_blobs": is_understood}
+    outcome = bench.ingress.outcome(bench.ingress.run("random", options=pb.CallOptions(key="k"), **caller))
+    assert answer_forms.is_blob(outcome.value) == answer_forms.is_blob(outcome.stored) == is_understood
+    assert is_understood or len(loads(outcome.value)) == LARGE
+
+
+def test_a_repeated_write_undoes_no_later_one(bench: Bench) -> None:
+    answers: queue.Queue[pb.KeptBlob] = queue.Queue()
+
+    def write(order: pb.BlobWrite) -> pb.KeptBlob:
+        blobs.carry_out(pb.BlobOrders(writes=[order]))
+        blobs.wait_until_kept()
+        return answers.get(timeout=WAIT_S)
+
+    with closing(MachineBlobs(bench.config, bench.ip, 0, None, bench.kvs, answers.put)) as blobs:
+        order = pb.BlobWrite(blob=blobs.add("copy", [memoryview(dumps(1))]), key="out")
+        assert write(order) == pb.KeptBlob(name="copy") and bench.kvs.get_bytes("out") == dumps(1)
+        bench.kvs.put_bytes("out", dumps(2))
+        assert write(order) == pb.KeptBlob(name="copy") and bench.kvs.get_bytes("out") == dumps(2)
+
+        members = SetLattice(frozenset((b"member",)))
+        copy = blobs.add("set", [memoryview(members.serialize())])
+        assert not write(pb.BlobWrite(blob=copy, key="set", lattice_type=members.type)).error
+        assert bench.kvs.get("set") == members
+        assert "holds a" in write(pb.BlobWrite(blob=blobs.add("plain", [memoryview(b"x")]), key="set")).error
+
+        order.blob.name = "removed"
+        assert write(order).is_missing
