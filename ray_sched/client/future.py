@@ -84,10 +84,7 @@ class _Waiters(list[Any]):
 class LargeResult:
     """Stands for a result that is where it was made. `read` returns it, or an error value."""
 
-    def __init__(
-        self, owner: object, read: Callable[[], Content | bytes], on_taken: Callable[[], None]
-    ) -> None:
-        self.owner = owner
+    def __init__(self, read: Callable[[], Content | bytes], on_taken: Callable[[], None]) -> None:
         self.read = read
         self.is_read = False
         """Whether the future has the result as an object."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, Final
 
 import cloudpickle
 
@@ -75,3 +75,18 @@ class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(type(obj), HasFunction) and obj.function is not None:  # its name depends on the run
             return str, (), [obj.function]
         return NotImplemented
+
+
+NO_HASH: Final = "?"
+
+
+def shortened(hash: str) -> str:
+    return hashlib.sha256(hash.encode()).hexdigest()[:24]
+
+
+def short_hash_of(value: Any) -> str:
+    """Return a shorter `hash_of`; `NO_HASH` if the value cannot be pickled."""
+    try:
+        return shortened(hash_of(value))
+    except Exception:
+        return NO_HASH

@@ -209,7 +209,7 @@ class Components:
         )
         missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
-            self.cache, self.blobs, self.functions, missing_keys, self.unlocked
+            self.cache, self.blobs, self.functions, missing_keys, self.unlocked, self.kvs
         )
         self.endings = Endings(
             self.functions, self.reports, self.original_answers, self.blobs, self.prints, history,

@@ -21,8 +21,9 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import refusal
-from ray_sched.wire.message_types import OWNS_CALLS
-from tests.client.conftest import OURS, FakeIngress
+from ray_sched.wire.message_types import HAS_JOBS, OWNS_CALLS
+from ray_sched.wire.versions import ONLY_OURS
+from tests.client.conftest import FakeIngress
 from tests.waiting import WAIT_S, eventually
 
 
@@ -63,8 +64,10 @@ def test_a_job_that_ended_long_ago_is_done_at_once(ingress: FakeIngress, mail: A
     assert job.result(0) == "sent"
 
 
-@pytest.mark.parametrize("about", [OURS])
-def test_a_job_names_other_jobs_as_inputs_and_waits_for_plain_calls(ingress: FakeIngress, mail: Any) -> None:
+@pytest.mark.parametrize("about", [f"{OWNS_CALLS} {HAS_JOBS} {ONLY_OURS}"])
+def test_for_an_earlier_group_a_job_names_jobs_as_inputs_and_waits_for_plain_calls(
+    ingress: FakeIngress, mail: Any
+) -> None:
     first = mail.options(delay_s=60).enqueue(1)
     mail.enqueue(first, [first])
     plain = mail(2)

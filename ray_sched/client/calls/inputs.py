@@ -1,12 +1,8 @@
 """Futures among the arguments of a call.
 
-Usually the call is sent at once, with the ids of its open inputs and of its large ones. Small results that
-the program has already go into the message. A call waits here until all its futures are done, if
-
-- the group has original programs, or the call has a key or a continuation: these need the values;
-- a future belongs to another client, or its call waits here, too;
-- it is enqueued, and an input is no job: that one would not outlive the group;
-- the scheduler has refused it, because it does not have an input.
+A call is sent at once, with the ids of its open inputs and of its large ones. Small results that the program
+has already go into the message. It waits here until all its futures are done only if the scheduler lacks an
+input: that has failed, waits here, too, or is a call of another group.
 """
 
 from __future__ import annotations
@@ -15,12 +11,12 @@ import concurrent.futures
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.job_calls import JobFuture
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.open_call import OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.errors import ExecutionError, NotRunningError
@@ -33,15 +29,16 @@ Found = tuple[list[str], bytes]
 """The ids of a call's inputs, and what to append to its arguments."""
 
 
-def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: object) -> Found | None:
-    """Return a call's inputs; None if it has to wait here. `owner` is the client's `LargeResults`."""
+def split(needs: ArgumentDependencies, table: OpenCalls) -> Found | None:
+    """Return a call's inputs; None if it has to wait here."""
     if needs.must_wait:
         return None
     ids, results = [], {}
     for name, future in needs.futures.items():
-        call = sent.get(name)
+        call = table.sent.get(name)
         is_open = (call is not None and call.future is future) or _is_unwatched_job(name, future)
-        if is_open or _is_at_scheduler(name, future, owner) or _has_row(name, future, needs):
+        is_open = is_open or (future.id == name and is_of_other_client(future, table))
+        if is_open or _is_at_scheduler(name, future) or _has_row(name, future, needs):
             ids.append(name)
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
             results[name] = result
@@ -51,22 +48,17 @@ def split(needs: ArgumentDependencies, sent: Mapping[str, OpenCall], owner: obje
     return ids, cb.Arguments(inputs=results).SerializeToString() if results else b""
 
 
-def only_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
-    """Let a call wait here, and get the values, unless its open and large inputs are jobs."""
-    for name, future in needs.futures.items():
-        call = sent.get(name)
-        is_found_job = call and not call.header and program_of(name).endswith(DETACHED)  # by `Client.future`
-        is_job = isinstance(future, JobFuture) or is_found_job or (call and call.options.detached)
-        if not is_job and future.at_hand is None:
-            needs.must_wait, needs.refusals = True, 2
+def is_of_other_client(future: Future[Any], table: OpenCalls) -> bool:
+    """Return whether a future is open, and not in this table. One from before a fork never ends here."""
+    if _is_unwatched_job(future.id, future) or future in table.unfinished or future.id in table.sent:
+        return False
+    return not future.has_ended() and future.number >= Future.first_own
 
 
-def resolved(needs: ArgumentDependencies, owner: object) -> Found:
+def resolved(needs: ArgumentDependencies) -> Found:
     """As `split`, after `when_done`."""
     futures = needs.futures
-    ids = [
-        name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each, owner)
-    ]
+    ids = [name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each)]
     results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
     needs.futures, needs.must_wait = {name: futures[name] for name in ids}, False
     return ids, cb.Arguments(inputs=results).SerializeToString()
@@ -79,6 +71,9 @@ def when_done(
     futures = [*needs.futures.values()]
     if any(future.number < Future.first_own and not future.done() for future in futures):
         fail(NotRunningError(f"{what} needs a result from before a fork: only the parent process gets that"))
+        return
+    if not futures:
+        send()
         return
     unfinished = itertools.count(len(futures) - 1, -1)
 
@@ -117,8 +112,8 @@ def _is_unwatched_job(name: str, future: Future[Any]) -> bool:
     return isinstance(future, JobFuture) and not future.is_watched and future.id == name
 
 
-def _is_at_scheduler(name: str, future: Future[Any], owner: object) -> bool:
-    return future.large is not None and future.large.owner is owner and future.id == name
+def _is_at_scheduler(name: str, future: Future[Any]) -> bool:
+    return future.large is not None and future.id == name
 
 
 def _has_row(name: str, future: Future[Any], needs: ArgumentDependencies) -> bool:

@@ -84,9 +84,7 @@ class LargeResults:
     def add(self, id: str, answer: bytes) -> LargeResult:
         """Return what stands for a result in its future. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
-        result = self.held[id] = LargeResult(
-            self, partial(self._read, id, ref), partial(self._is_done_with, id)
-        )
+        result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._is_done_with, id))
         when_unused(result, partial(self.release, id))
         with self._lock:
             for ip in ref.machines:

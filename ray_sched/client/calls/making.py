@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
-from ray_sched.client.calls import inputs
 from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
+from ray_sched.client.calls.keyed import KeyedCalls
 from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Register
@@ -33,8 +33,6 @@ from ray_sched.client.request_builders import (
 )
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.uploads.fingerprints import hash_arguments
-from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.errors import BadMessageError, CallCancelledError
@@ -50,7 +48,7 @@ class CallMaker:
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
         headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: Leaving, needs: JobNeeds,
-        large_values: LargeValues,
+        large_values: LargeValues, keyed: KeyedCalls,
     ) -> None:  # fmt: skip
         self._program = program
         self._peer = peer
@@ -64,6 +62,7 @@ class CallMaker:
         self._leaving = leaving
         self._needs = needs
         self._large_values = large_values
+        self._keyed = keyed
         self._numbers = itertools.count(1)
 
     def call_function(
@@ -161,6 +160,7 @@ class CallMaker:
             )  # fmt: skip
         shares = continuation is None and self._large_values.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
+        call.functions = [*args]
         return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
 
     def send(
@@ -258,9 +258,7 @@ class CallMaker:
             call.change_header(continuation=given.continuation)
             given.ClearField("continuation")
         if call.options.key is not None:
-            hash_arguments(by_function.values())
-            has_fingerprint = bool(call.options.fingerprint)
-            call.change_header(arguments_hash=original_messages.hash_of(by_function, has_fingerprint))
+            self._keyed.prepare(call, given, self._send)
         if any(value.shared for arguments in by_function.values() for value in arguments.values):
             self._large_values.serve()
             call.has_files = True
@@ -282,12 +280,16 @@ class CallMaker:
     def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
         """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
         call.wants_result = False
-        inputs.only_jobs(call.dependencies, self._table.sent)
+        self._peer.prepare_job(call, self._table)
         accepted = self._start(call, given, options)
         locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
-        future = self._finder.future_of_job(accepted.what, accepted.raw().decode(), call.timeout_s)
+        id = accepted.raw().decode()
+        check, call.check = call.check, None
+        future = self._finder.future_of_job(
+            accepted.what, id, call.timeout_s, None if id == accepted.id else check
+        )
         future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
         return future
 

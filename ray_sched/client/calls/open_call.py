@@ -16,6 +16,10 @@ from ray_sched.errors import NotRunningError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.wire import calls_pb2 as pb
 
+Outcome = bytes | Lattice | LargeResult | Callable[[], Lattice]
+"""What `Future.set_result` takes."""
+Check = Callable[["OpenCall", Outcome], None]
+
 
 class OpenCall:
     """The class attributes are defaults, which most calls keep."""
@@ -24,6 +28,8 @@ class OpenCall:
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
     inputs: Sequence[str] = ()
     """The ids of the calls whose results the scheduler adds to its arguments."""
+    functions: Sequence[str] = ()
+    """Those of a DAG that get arguments, in their order."""
     items: Items | None = None
     """Takes the items of its generator."""
     waits_for_room = True
@@ -35,6 +41,13 @@ class OpenCall:
     is_renewed = False
     """Whether its function or DAG was registered again for it."""
     has_renewed_limit = False
+    early_refusals = 0
+    """How often the scheduler did not have a call of another client yet, which is an input."""
+    check: Check | None = None
+    """Gets its result, and ends it. See `keyed.py`, also for the next two."""
+    reshape: Callable[[OpenCall], None] | None = None
+    """Sends it in another form after an `UnknownInputError`."""
+    has_lost_key = False
     failures = 0
     """Counted here only for results of original programs: see `peers/in_program.py`."""
     held: list[bytes | Lattice | LargeResult] | None = None
@@ -83,7 +96,14 @@ class OpenCalls:
         self.sent: dict[str, OpenCall] = {}
         """By id, or by the name with which they were looked up."""
 
-    def finish(self, call: OpenCall, result: bytes | Lattice | LargeResult | Callable[[], Lattice]) -> None:
+    def finish(self, call: OpenCall, result: Outcome) -> None:
+        """End a call with its result, or let its `check` do so."""
+        if call.check is not None:
+            call.check(call, result)
+        elif self.remove(call):
+            call.future.set_result(result)
+
+    def end(self, call: OpenCall, result: Outcome) -> None:
         if self.remove(call):
             call.future.set_result(result)
 
@@ -93,6 +113,10 @@ class OpenCalls:
 
     def remove(self, call: OpenCall) -> bool:
         """Forget a call. Returns whether it was open: then the caller has to end its future."""
+        if call.check is not None and call.wants_result:
+            call.check = (
+                None  # it refers to the call, which would keep large inputs until a collection of cycles
+            )
         was_sent = self.sent.pop(call.future.id, None) is not None
         return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.is_own)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
+from ray_sched.client.calls.keyed import KeyedCalls
 from ray_sched.client.calls.large_results import LargeResults
 from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.making import CallMaker
@@ -70,7 +71,7 @@ class Calls:
             connection, kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
         )
         stored = StoredResults(connection, kvs)
-        self.sender = sender = Sender(connection, table, channel, self.renewals, self.large_results)
+        self.sender = sender = Sender(connection, table, channel, self.renewals)
         self._receiver = receiver = AnswerReader(
             connection, table, channel, sender, stored, self.large_values, self.large_results,
             partial(retry, sender),
@@ -86,7 +87,7 @@ class Calls:
         headers = Headers(connection, self.large_values, common, peer.check_options, shows_prints)
         maker = CallMaker(
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
-            self._leaving, self.needs, self.large_values,
+            self._leaving, self.needs, self.large_values, KeyedCalls(kvs, table, sender),
         )  # fmt: skip
         connection.on_result, connection.on_failure = receiver.on_message, table.fail_sent
 

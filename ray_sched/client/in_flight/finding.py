@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.large_results import LargeResults
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.open_call import Check, OpenCall, OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
 from ray_sched.client.in_flight.futures import Futures
@@ -98,13 +98,13 @@ class Finder:
 
     # --- jobs ---
 
-    def future_of_job(self, what: str, id: str, timeout_s: float) -> Future[Any]:
-        """Return the future of a job that the scheduler has."""
+    def future_of_job(self, what: str, id: str, timeout_s: float, check: Check | None = None) -> Future[Any]:
+        """Return the future of a job that the scheduler has. For `check` see `OpenCall`."""
         future: JobFuture[Any] = JobFuture(what, id, None, *self._futures.links)
-        future.defer(partial(self._watch, timeout_s), partial(self._ending_s, timeout_s))
+        future.defer(partial(self._watch, timeout_s, check), partial(self._ending_s, timeout_s))
         return future
 
-    def _watch(self, timeout_s: float, future: Future[Any]) -> None:
+    def _watch(self, timeout_s: float, check: Check | None, future: Future[Any]) -> None:
         """Ask for the result of a job, without waiting for the reply."""
         if self._connection.is_closed or self._futures.is_forked:
             reason = f"use client.future({future.id!r}) for the result of {future.what}"
@@ -113,13 +113,28 @@ class Finder:
             )
             return
         call = OpenCall(future, b"", b"", timeout_s, None)
-        call.is_accepted = True
+        call.is_accepted, call.check = True, check
         if (known := self._table.sent.setdefault(future.id, call)) is not call:
-            known.future.add_done_callback(partial(_pass_on, future))
+            known.future.add_done_callback(partial(self._pass_on, call))
             return
         self._resume([future.id])
         with contextlib.suppress(NotRunningError):  # `close` ends the future
             self._channel.answers.on_sent(time.monotonic())
+
+    def _pass_on(self, call: OpenCall, ended: Future[Any]) -> None:
+        """End a second future of the same job."""
+        future = call.future
+        if future.has_ended():
+            return
+        if ended.cancelled():
+            concurrent.futures.Future.cancel(future)
+            future.set_running_or_notify_cancel()
+        elif ended._exception is not None:
+            future.set_exception(ended._exception)
+        else:
+            result: Any = ended._result
+            self._table.unfinished[future] = call
+            self._table.finish(call, result)
 
     def _ending_s(self, timeout_s: float, id: str) -> float:
         with contextlib.suppress(RaySchedError):
@@ -165,19 +180,6 @@ class Finder:
             self._sender.send_again(call)
         else:
             self._table.finish(call, partial(self._kept, name, call))
-
-
-def _pass_on(to: Future[Any], ended: Future[Any]) -> None:
-    """End a second future of the same call."""
-    if to.has_ended():
-        return
-    if ended.cancelled():
-        concurrent.futures.Future.cancel(to)
-        to.set_running_or_notify_cancel()
-    elif ended._exception is not None:
-        to.set_exception(ended._exception)
-    else:
-        to.set_result(ended._result)
 
 
 def _not_found(name: str) -> KeyMissingError:

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from ray_sched.client.calls import inputs
 from ray_sched.client.calls.arguments import without_files
-from ray_sched.client.calls.large_results import LargeResults
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.in_flight.channel import Channel
@@ -31,6 +31,11 @@ from ray_sched.errors import (
 )
 from ray_sched.wire.codec import RETRY_AFTER_MS
 
+EARLY_S: Final = 0.05
+"""A call may overtake its input from another client. Then it is sent again after this time..."""
+EARLY_REFUSALS: Final = 4
+"""...so often. After that, it waits in the program: the input may be in another group."""
+
 
 class Sender:
     """Thread-safe."""
@@ -41,13 +46,11 @@ class Sender:
         table: OpenCalls,
         channel: Channel,
         renewals: Renewals,
-        large_results: LargeResults,
     ) -> None:
         self._connection = connection
         self._table = table
         self._channel = channel
         self._renewals = renewals
-        self._large_results = large_results
 
     def send(self, call: OpenCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""
@@ -83,7 +86,7 @@ class Sender:
     def _has_inputs(self, call: OpenCall) -> bool:
         """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
         needs = call.dependencies
-        found = inputs.split(needs, self._table.sent, self._large_results)
+        found = inputs.split(needs, self._table)
         if found is None:
             call.sent_at = 0.0
             fail = partial(self._table.fail, call)
@@ -95,7 +98,7 @@ class Sender:
 
     def _resolve(self, call: OpenCall) -> None:
         """Send a call whose futures are done, with those results that the scheduler may not have."""
-        call.inputs, results = inputs.resolved(call.dependencies, self._large_results)
+        call.inputs, results = inputs.resolved(call.dependencies)
         call.arguments += results
         self.send(call)
 
@@ -110,7 +113,7 @@ class Sender:
                 if not self._mend(call, error):
                     self._table.fail(call, error)
             else:
-                self._table.finish(call, id.encode())
+                self._table.end(call, id.encode())
 
         if call.inputs:  # they may wait for their message
             self._channel.batches.send()
@@ -146,12 +149,24 @@ class Sender:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
         if isinstance(error, NoSuchLimitError):
             return self._renew_limit(call)
-        if isinstance(error, UnknownInputError) and call.dependencies.futures:
-            call.dependencies.refusals += 1
-            call.dependencies.must_wait = True
+        return isinstance(error, UnknownInputError) and self._mend_inputs(call)
+
+    def _mend_inputs(self, call: OpenCall) -> bool:
+        needs = call.dependencies
+        may_come = any(inputs.is_of_other_client(each, self._table) for each in needs.futures.values())
+        if may_come and call.early_refusals < EARLY_REFUSALS:
+            call.early_refusals += 1
+            self._connection.call_later(EARLY_S, partial(self.send_again, call))
+        elif (reshape := call.reshape) is not None:
+            call.reshape = None
+            reshape(call)
+        elif needs.futures:
+            needs.refusals += 1
+            needs.must_wait = True
             self.send_later(call, 0.0)
-            return True
-        return False
+        else:
+            return False
+        return True
 
     def send_again(self, call: OpenCall) -> None:
         """Send a call now that the scheduler may have: it accepts an id, and a key, only once."""

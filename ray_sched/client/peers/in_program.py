@@ -12,10 +12,12 @@ from functools import cache, partial
 from typing import Any
 
 from ray_sched.client.calls import inputs
-from ray_sched.client.calls.arguments import Given, arguments_in, put_nested_results
+from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in, put_nested_results
+from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.sending import Sender
+from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.owner.attempts import pause_s
 from ray_sched.errors import ExecutionError, RefusedError
 from ray_sched.runtime import placeholders
@@ -36,6 +38,16 @@ def send_with_values(
         send(call, given)
 
     inputs.when_done(needs, call.future.what, on_done, partial(table.fail, call))
+
+
+def wait_unless_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
+    """Let a job wait here, and get the values, unless its open and large inputs are jobs."""
+    for name, future in needs.futures.items():
+        call = sent.get(name)
+        is_found_job = call and not call.is_own and program_of(name).endswith(DETACHED)  # by `Client.future`
+        is_job = isinstance(future, JobFuture) or is_found_job or (call and call.options.detached)
+        if not is_job and future.at_hand is None:
+            needs.must_wait, needs.refusals = True, 2
 
 
 def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:

@@ -20,6 +20,7 @@ from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OPTIONS, OWNS_CALLS, TAKES_INPUTS
 from ray_sched.wire.versions import ONLY_OURS
@@ -80,10 +81,20 @@ class OlderPeer(Peer):
     def send_with_futures(
         self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
     ) -> None:
-        if self._has_only_ours or (TAKES_INPUTS in self._words and not _has_dag(call, table)):
+        if self._takes_inputs(call, given, table):
             super().send_with_futures(call, given, table, send)
         else:
             in_program.send_with_values(call, given, table, send)
+
+    def _takes_inputs(self, call: OpenCall, given: Given, table: OpenCalls) -> bool:
+        if TAKES_INPUTS in self._words:
+            return not _has_dag(call, table)
+        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
+        return self._has_only_ours and call.options.key is None and not is_continued
+
+    def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
+        if TAKES_INPUTS not in self._words:
+            in_program.wait_unless_jobs(call.dependencies, table.sent)
 
 
 def _has_dag(call: OpenCall, table: OpenCalls) -> bool:

@@ -11,11 +11,9 @@ from ray_sched.client.calls.arguments import Given
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.in_flight.channel import Channel
 from ray_sched.client.options import NAMES, Options
-from ray_sched.client.peers import in_program
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.runtime.remote_errors import title
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import WANTS_REASON
 
 FAR_STAY_BYTES: Final = 1 << 20
@@ -117,9 +115,8 @@ class Peer:
         self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
     ) -> None:
         """Send a call that has futures among its arguments."""
-        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
-        if call.options.key is not None or is_continued:
-            in_program.send_with_values(call, given, table, send)
-        else:
-            call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)
-            send(call, given)
+        call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)
+        send(call, given)
+
+    def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
+        """Is called before a call is enqueued."""

@@ -6,11 +6,12 @@ Calls with the same `key` run only once if both fingerprints are equal. Comments
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from ray_sched.code.captured import Captured
-from ray_sched.code.hashes import describe_code, hash_of
+from ray_sched.code.hashes import NO_HASH, describe_code, hash_of, shortened
+from ray_sched.runtime import placeholders
 from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -21,36 +22,59 @@ def fingerprint_of(captured: Captured) -> str:
     return hashlib.sha256("\n".join(sorted(parts)).encode()).hexdigest()[:16]
 
 
-def hash_arguments(arguments: Iterable[cb.Arguments]) -> None:
-    """Set the field `hash` of each."""
-    for given in arguments:
-        hashes = _arguments(given.values)
-        by_name = sorted(zip(reversed(given.keywords), reversed(hashes), strict=False))
-        positional = hashes[: len(hashes) - len(by_name)]
-        given.hash = hashlib.sha256(repr((positional, by_name)).encode()).digest()
+class ArgumentHash(NamedTuple):
+    """Both are empty for an argument with a future whose result is not known."""
+
+    full: str
+    """Includes the code and the values that functions and classes in the argument refer to."""
+    short: str
+    """As executors compute it."""
 
 
-def _arguments(values: Sequence[cb.Value]) -> list[str]:
-    hashes: dict[int, str] = {}
+def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None = None) -> list[ArgumentHash]:
+    """Set the field `hash`, and return the hash of each value. `result_of` gets the names of futures."""
+    values, found = given.values, dict[int, ArgumentHash]()
     for place, value in enumerate(values):
-        if place in hashes:
+        if place in found:
             continue
         if value.shared and value.joined:  # they have no pickles of their own
             for index, offset in enumerate((0, *value.joined)):
-                hashes[place + offset] = _argument(value, index)
+                found[place + offset] = _argument(value, result_of, index)
         else:
-            hashes[place] = _argument(value)
-    return [hashes[place] for place in range(len(values))]
+            found[place] = _argument(value, result_of)
+    hashes = [found[place].full for place in range(len(values))]
+    by_name = sorted(zip(reversed(given.keywords), reversed(hashes), strict=False))
+    positional = hashes[: len(hashes) - len(by_name)]
+    given.hash = hashlib.sha256(repr((positional, by_name)).encode()).digest()
+    return [found[place] for place in range(len(values))]
 
 
-def _argument(argument: cb.Value, index: int | None = None) -> str:
+class _HasFutureError(Exception):
+    """Ends the unpickling of an argument."""
+
+
+def _argument(
+    argument: cb.Value, result_of: Callable[[str], Any] | None, index: int | None = None
+) -> ArgumentHash:
     code: list[Any] = []
+    missed: list[str] = []
+
+    def read(name: str) -> Any:
+        if result_of is None:
+            missed.append(name)
+            raise _HasFutureError
+        return result_of(name)
+
     try:
-        obj = from_value(argument)
+        with placeholders.using(placeholders.reading, read):
+            obj = read(argument.input) if argument.input else from_value(argument)
         digest = hash_of(obj if index is None else obj[index], code.append)
-    except Exception:  # only executors can read it
-        return hashlib.sha256(argument.SerializeToString(deterministic=True)).hexdigest()
-    return "\n".join([digest, *sorted(_references(Captured(*code)))])
+    except Exception:
+        if missed:
+            return ArgumentHash("", "")
+        pickled = argument.SerializeToString(deterministic=True)  # only executors can read it
+        return ArgumentHash(hashlib.sha256(pickled).hexdigest(), NO_HASH)
+    return ArgumentHash("\n".join([digest, *sorted(_references(Captured(*code)))]), shortened(digest))
 
 
 def _references(captured: Captured) -> set[str]:

@@ -1,8 +1,8 @@
 """Which call has a key: calls with the same function and key run once, and share the result.
 
 A key belongs to its call while that is open, and for an hour after its end. It is free again at once if
-the call was cancelled or could not run. Keys are an index of the table, so they outlive the Ingress. The rows
-of `core/jobs` let them outlive the group.
+the call was cancelled or could not run, also because an input has failed. Keys are an index of the table, so
+they outlive the Ingress. The rows of `core/jobs` let them outlive the group.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from typing import Final
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.holds import Holds
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.errors import BadMessageError, QueueFullError
+from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
 
 REMEMBERED_S: Final = 3600.0
 MAX_REMEMBERED: Final = 1_000_000
@@ -34,15 +37,14 @@ class CallKeys:
     def holder(self, header: Header) -> Call | None:
         """Return the call that has a header's key.
 
-        Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys.
+        Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys,
+        UnknownInputError if the caller has to send the call in another form: see `client/calls/keyed.py`.
         """
         call = self._calls.get(identity(header))
         if call is None and len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
-        if call is not None and call.header.fields.arguments_hash != header.fields.arguments_hash:
-            raise BadMessageError(
-                f"a call of {header.name!r} with the key {header.key!r} had other arguments: use another key"
-            )
+        if call is not None:
+            _compare(call.header, header)
         return call
 
     def add(self, call: Call, now: float) -> None:
@@ -69,7 +71,9 @@ class CallKeys:
         return identity(header) in self._calls
 
     def on_ended(self, call: Call) -> None:
-        if self.has(call):
+        if _has_failed_with_input(call):
+            self.remove(call, call.changed_at)
+        elif self.has(call):
             self._ended[call] = call.changed_at
 
     def remove(self, call: Call, now: float) -> None:
@@ -91,6 +95,30 @@ class CallKeys:
             if ended_at >= now - REMEMBERED_S:
                 break
             self.remove(call, now)
+
+
+def other_arguments(header: Header) -> BadMessageError:
+    return BadMessageError(
+        f"a call of {header.name!r} with the key {header.key!r} had other arguments: use another key"
+    )
+
+
+def _compare(holder: Header, new: Header) -> None:
+    """Compare what is known of the arguments of two calls. The new one's client compares the inputs."""
+    if holder.fields.future_places == new.fields.future_places:
+        if holder.fields.arguments_hash != new.fields.arguments_hash:
+            raise other_arguments(new)
+    elif not (holder.fields.hashes and new.fields.hashes):
+        raise UnknownInputError(
+            f"a call of {new.name!r} with the key {new.key!r} had futures as other arguments than this one, "
+            "so they cannot be compared: use another key"
+        )
+
+
+def _has_failed_with_input(call: Call) -> bool:
+    if not call.inputs or call.has_succeeded or not answer_forms.is_result(call.result.answer):
+        return False
+    return bool(parse(cb.Value, call.result.answer).error.input_id)
 
 
 def identity(header: Header) -> tuple[str, str]:

@@ -132,10 +132,11 @@ class Accepting:
         self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
     ) -> Refusals:
         try:
-            if inputs:
-                self._submit_with_inputs(header, id, arguments, inputs, now, turn)
-            elif not (header.key and self._join(header, id, arguments, now)):
+            if header.key and self._join(header, id, arguments, now):
+                return []
+            if not inputs:
                 return self._submit_batch(header, [id], [arguments], now, turn)
+            self._submit_with_inputs(header, id, arguments, inputs, now, turn)
         except RaySchedError as error:
             return [(id, error)]
         return []
@@ -167,6 +168,8 @@ class Accepting:
             raise self._why_full(header)
         [call] = self._table.add(header, [id], [arguments], now, turn)
         self._table.set_inputs([call], [inputs], now)
+        if header.key:
+            self._keys.add(call, now)
         if header.is_delayed:
             self._inputs.take(call)
             self._pauses.pause(call, self.due_at(header, now), now)
@@ -184,8 +187,12 @@ class Accepting:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
 
     def _check_inputs(self, header: Header, inputs: tuple[str, ...]) -> None:
-        if header.key or header.is_continued or len({*inputs}) < len(inputs):
-            raise BadMessageError("inputs have to differ, and allow neither a key nor a continuation")
+        if len({*inputs}) < len(inputs):
+            raise BadMessageError("the inputs of a call have to differ")
+        if header.key and not header.fields.hashes:  # later calls with the key could not be compared
+            raise BadMessageError("a call with inputs and a key needs CallHeader.hashes")
+        if header.is_continued and not header.fields.has_futures:
+            raise BadMessageError("a call with inputs and a continuation needs CallHeader.has_futures")
         for name in inputs:
             found = self._table.calls.get(name)
             if found is None or found.header.is_step:
@@ -226,11 +233,12 @@ class Accepting:
     def _make_job(self, call: Call, job: Header, arguments: bytes, now: float) -> None:
         """A job has the key of an open call, which has to last as long as the job would.
 
-        If the call's arguments are in files of its program, it gets the job's, which are equal.
+        If the call's arguments are in files of its program, it gets the job's, which are equal. That is not
+        possible if futures are among them: they name other calls.
         """
         fields = pb.CallHeader.FromString(call.header.raw)
         fields.options.detached = True
-        if fields.has_files:
+        if fields.has_files and not (fields.hashes or job.fields.hashes):
             fields.name, fields.function = job.name, job.fields.function
             _drop_files(fields)
         else:

@@ -149,6 +149,8 @@ class Attempts:
             header, arguments = original_messages.continued(
                 call.header, continuation, parse(cb.Value, answer), plan
             )
+            if call.header.fields.has_futures:  # the results that its client has sent along
+                arguments += cb.DagCall(inputs=parse(cb.DagCall, call.arguments).inputs).SerializeToString()
         except RaySchedError as error:
             self.on_unsendable(call, error, now)
             return

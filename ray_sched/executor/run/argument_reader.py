@@ -15,12 +15,14 @@ from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, TimedOutError
 from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.run.argument_hashes import store_hashes
 from ray_sched.executor.run.calling import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.executor.state.lattice_values import clock_of, revealed
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache
+from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
@@ -61,7 +63,9 @@ class ArgumentReader:
         functions: Functions,
         missing_keys: MissingKeys,
         unlocked: AbstractContextManager[object],
+        kvs: KvsClient,
     ) -> None:
+        self._kvs = kvs
         self._cache = cache
         self._blobs = blobs
         self._functions = functions
@@ -110,6 +114,8 @@ class ArgumentReader:
                     arguments = self._with_inputs(values, request, inputs)
                 else:
                     arguments = self._objects(values, request)
+                if request.header.key:
+                    store_hashes(self._kvs, request, arguments)
             keywords: Sequence[str] = message.keywords or ()
             if indexes := message.indexes:
                 keywords = message.called_with

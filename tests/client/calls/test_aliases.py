@@ -52,7 +52,8 @@ def test_joined_arguments_keep_references_hashes_and_a_form_for_original_executo
     assert (first, last) == (weights, {"w": weights})
     first, last = from_value(cb.Value(body=sent_again.values[0].joint))
     assert first is last["w"]
-    hash_arguments([joined, apart])
+    hash_arguments(joined)
+    hash_arguments(apart)
     assert joined.hash == apart.hash
 
 

@@ -20,7 +20,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 def hash_of(*args: Any, shares: bool = False, **keywords: Any) -> bytes:
     values = [to_value(argument, shares) for argument in (*args, *keywords.values())]
     call = cb.FunctionCall(arguments=cb.Arguments(values=values, keywords=keywords))
-    hash_arguments([call.arguments])
+    hash_arguments(call.arguments)
     return call.arguments.hash
 
 

@@ -1,0 +1,35 @@
+"""Stores the hashes of the inputs of calls with keys. `client/calls/keyed.py` compares them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any, Final
+
+from ray_sched.code.hashes import short_hash_of
+from ray_sched.core.executing.requests import RunRequest
+from ray_sched.errors import RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import calls_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+KEPT_S: Final = 7 * 86_400
+"""From the start of the call, whose key stays until an hour after its end."""
+
+
+def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) -> None:
+    """`arguments` are the objects of the request's `Arguments.values`, before the function changes them."""
+    header = request.header
+    function = request.function if header.is_dag or header.is_step else ""
+    if function not in header.fields.hashes:
+        return
+    message = pb.ArgumentHashes()
+    message.CopyFrom(header.fields.hashes[function])
+    for place, (known, argument) in enumerate(zip(message.hashes[:], arguments, strict=False)):
+        if not known:
+            message.hashes[place] = short_hash_of(argument)
+    try:
+        kvs.put_expiring(message.key, message.SerializeToString(), KEPT_S)
+    except RaySchedError as error:
+        logger.warning("later calls with the key of %s cannot compare their inputs: %s", request.id, error)
