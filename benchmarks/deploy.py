@@ -28,7 +28,7 @@ import ray_sched
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
 SERVE_PORT: Final = 8299
-POLL_S: Final = 0.02
+POLL_S: Final = 0.05
 OURS: Final = """
 import ray_sched
 

@@ -156,7 +156,7 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
 @click.option(
     "--to",
     metavar="NUMBER",
-    type=click.IntRange(min=1),
+    type=int,
     help="Release to go back to.  [default: the one that served before]",
 )
 @host_option
