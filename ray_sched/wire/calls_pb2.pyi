@@ -134,20 +134,22 @@ class ArgumentHashes(_message.Message):
     def __init__(self, key: _Optional[str] = ..., call: _Optional[str] = ..., function: _Optional[str] = ..., functions: _Optional[int] = ..., labels: _Optional[_Iterable[str]] = ..., hashes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long")
+    __slots__ = ("dag", "has_next", "batching", "invalid_results", "is_first", "is_long", "stay_bytes")
     DAG_FIELD_NUMBER: _ClassVar[int]
     HAS_NEXT_FIELD_NUMBER: _ClassVar[int]
     BATCHING_FIELD_NUMBER: _ClassVar[int]
     INVALID_RESULTS_FIELD_NUMBER: _ClassVar[int]
     IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     IS_LONG_FIELD_NUMBER: _ClassVar[int]
+    STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
     dag: str
     has_next: bool
     batching: bool
     invalid_results: _containers.RepeatedScalarFieldContainer[bytes]
     is_first: bool
     is_long: bool
-    def __init__(self, dag: _Optional[str] = ..., has_next: bool = ..., batching: bool = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., is_first: bool = ..., is_long: bool = ...) -> None: ...
+    stay_bytes: int
+    def __init__(self, dag: _Optional[str] = ..., has_next: bool = ..., batching: bool = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., is_first: bool = ..., is_long: bool = ..., stay_bytes: _Optional[int] = ...) -> None: ...
 
 class Batch(_message.Message):
     __slots__ = ("header", "ids", "arguments", "replaces", "inputs")

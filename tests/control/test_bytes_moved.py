@@ -103,6 +103,20 @@ def test_futures_move_nothing(machine: Machine) -> None:
     assert moved_by(lambda: machine.consume(machine.make())).in_all < OVERHEAD
 
 
+def test_a_dag_with_two_readers_moves_nothing(machine: Machine) -> None:
+    client = machine.client
+    largest, add = client.function(lambda values: int(values.max())), client.function(lambda a, b: a + b)
+
+    @client.dag
+    def both(pause_s):
+        values = machine.make(pause_s)
+        return add(machine.total(values), largest(values))
+
+    results = [both(0.0).result(WAIT_S)]
+    assert moved_by(lambda: results.append(both(0.0).result(WAIT_S))).in_all < OVERHEAD
+    assert results == [SIZE // 8 + 1] * 2
+
+
 PRODUCERS: dict[str, tuple[Callable[[Any], Any], str]] = {
     "long call": (lambda make: make(1.1 * LONG_CALL_S), RESULTS),
     "key": (lambda make: make.options(key="once")(), ONCE),

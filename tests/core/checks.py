@@ -58,8 +58,8 @@ def check_calls(owner: CallOwner) -> None:
 
 
 def unheld(owner: CallOwner) -> list[str]:
-    """Return the calls that are over, and that nobody needs: not as a step, nor to make a result again."""
-    over = (call for call in owner.table.calls.values() if call.is_over and not call.header.is_step)
+    """Return the calls that are over, and that nobody needs: not even to make a result again."""
+    over = (call for call in owner.table.calls.values() if call.is_over)
     return [call.id for call in over if not call.holders and call not in owner.blobs._made_into]
 
 

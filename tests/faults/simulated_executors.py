@@ -117,6 +117,7 @@ class Executor(_AnyExecutor):
         self._process = world.rng.getrandbits(64) if has_file else 0
         self._load = ExecutorLoad()
         self._waiting: list[RunRequest] = []
+        self._of_steps: dict[tuple[RunRequest, str], cb.Value] = {}
         """The runs whose functions wait for other calls."""
         self.outcomes = Outcomes(
             ["ingress"], self._save, lambda: world.rng.getrandbits(63) + 1, int(world.time() * NUMBERS_PER_S),
@@ -263,7 +264,9 @@ class Executor(_AnyExecutor):
                 self._prepare(request, work)
 
     def _work_of(self, request: RunRequest) -> Work:
-        return self.world.work_in(b"".join([each.SerializeToString() for each in request.all_arguments()]))
+        arguments = request.all_arguments()
+        of_steps = [self.world.result_in(answer) for id, answer in arguments[0].inputs.items() if "/" in id]
+        return self.world.work_in(b"".join([*of_steps, *[each.SerializeToString() for each in arguments]]))
 
     def _check_batch(self, run: Run, works: list[Work]) -> None:
         require(run.batched == (works[0].name == BATCHED), "only a function with batches gets them", works)
@@ -301,6 +304,10 @@ class Executor(_AnyExecutor):
                 return pb.Outcome(kind=pb.Outcome.NO_INPUT, error=id)
             if result is None:
                 return pb.Outcome(kind=pb.Outcome.NO_INPUT, error=id, value=answer)
+            if "/" in id:
+                self.world.seen["a step reads the large result of another"] += 1
+                self._of_steps[request, id] = cb.Value.FromString(result)
+                continue
             sources.append(source := self.world.named[id])
             require(b"ERROR" not in result and source.is_right(result), "an input is right", work, result)
         if request.is_first:
@@ -354,7 +361,8 @@ class Executor(_AnyExecutor):
         if self._is_ending:
             return
         header = request.header
-        arguments = [*request.arguments().values, *request.given]
+        own = [self._of_steps.pop((request, each.input), each) for each in request.arguments().values]
+        arguments = [*own, *request.given]
         result = result_of(request.function, arguments)
         result.items = ITEMS * header.fields.stream
         self._load.ran(request.function, work.run_s, self.world.now)
@@ -372,11 +380,16 @@ class Executor(_AnyExecutor):
             self._begin(request, work)
         elif header.invalid_results and arguments[0].body[:1].decode() in work.invalid:
             self._end(request, pb.Outcome(kind=pb.Outcome.INVALID))
+        elif header.has_next and work.is_large and header.stay_bytes:
+            name, content = blob_name("ingress", self.session, request.number), result.SerializeToString()
+            self._end(
+                request, pb.Outcome(value=self.machine.add(name, content, work.step_makers, self.origin))
+            )
         elif header.has_next:
             self._end(request, cb.Arguments(values=[result]).SerializeToString())
         elif work.is_large and _may_be_blob(request):
             name, content = blob_name("ingress", self.session, request.number), result.SerializeToString()
-            outcome = pb.Outcome(value=self.machine.add(name, content, work, self.origin))
+            outcome = pb.Outcome(value=self.machine.add(name, content, work.makers, self.origin))
             if not header.is_for_caller or work.run_s >= 1:
                 outcome.stored = self.machine.add_copy(name, content)
             self._end(request, outcome)

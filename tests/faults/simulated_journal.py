@@ -200,7 +200,9 @@ class Rules:
         work.has_failed |= end.outcome != pb.Outcome.DONE
         if end.outcome == pb.Outcome.DONE:
             require(work.is_right(self._world.result_in(end.answer)), "a result is right", work, end.answer)
-        elif (remote := cb.Value.FromString(end.answer).error).input_id:
+        elif "/" in (remote := cb.Value.FromString(end.answer).error).input_id:
+            self._check_lost_step(work, remote.input_id, end)
+        elif remote.input_id:
             self._check_input_error(work, remote, end.error)
         elif end.error in (FULL, NOT_SYNCED):
             self._world.seen["a job is refused when its commit fails"] += 1
@@ -215,6 +217,17 @@ class Rules:
             has_cause = may_be_cancelled if end.outcome == pb.Outcome.CANCELLED else work.has_files
             rule = "only a call that is cancelled or has lost its files does not run"
             require(has_cause, rule, work, end.error)
+
+    def _check_lost_step(self, work: Work, step: str, end: Change) -> None:
+        world = self._world
+        world.seen["a DAG fails with the large result of a step"] += 1
+        if NOT_STORED in end.error:
+            require(world.store.had_faults, "an error has a cause", work, end.error)
+            return
+        source = world.named[step.partition("/")[0]]
+        is_lost = any(machine.may_have_lost_results for machine in source.step_makers)
+        require(is_lost, "a large result is lost only with its machine", source)
+        require(source is not work or not end.may_repeat, "a call gets all its retries", work, end.error)
 
     def _check_input_error(self, work: Work, remote: cb.RemoteError, error: str) -> None:
         source = self._world.named[remote.input_id]

@@ -38,10 +38,10 @@ class Machine:
             self.has_left and bool(is_disturbed or any(e.cut_until for e in self.executors))
         )
 
-    def add(self, name: str, content: bytes, work: Work, origin: str) -> bytes:
+    def add(self, name: str, content: bytes, makers: list[Machine], origin: str) -> bytes:
         """Write a result, and return its answer."""
         self.folder[name] = self._world.contents[name] = content
-        work.makers.append(self)
+        makers.append(self)
         size = self._world.rng.choice([100_000, 5_000_000])
         return answer_forms.of_blob(cb.BlobRef(name=name, size=size, machines=[self.ip], origins=[origin]))
 

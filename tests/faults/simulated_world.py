@@ -118,6 +118,8 @@ class Work:
     ready_inputs: list[Work] = field(default_factory=list)
     """Those whose results the disk had when the head's machine failed."""
     is_large: bool = False
+    step_makers: list[Any] = field(default_factory=list)
+    """The machines that have had large results of its steps."""
     makers: list[Any] = field(default_factory=list)
     """The machines that have made its large result."""
     was_made_again: bool = False

@@ -44,6 +44,7 @@ STEPPING = Features(is_durable=True, has_delays=True, has_clock_steps=True)
 BATCHES = Features(has_batches=True)
 RARE = (
     *ALL_EVENTS,
+    "a step reads the large result of another",
     "a message is lost",
     "a message is repeated",
     "a successor reports a run that had started",

@@ -26,6 +26,7 @@ class Holder(str, Enum):
     CALLER = "an answer that a program has not confirmed"
     FUTURE = "the future of its large result"
     CALL = "a call that needs its result"
+    DAG = "the DAG of which it is a step"
     KEY = "its key"
     ROW = "its row on the disk, which is not final yet"
     JOB = "a job whose row needs its result"

@@ -25,10 +25,12 @@ from ray_sched.errors import NoResourcesError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.calls_pb2 import Outcome
 from ray_sched.wire.codec import parse
 
 WAITS: Final = NeedsInputs()
 BLOCKED: Final = f"{LOST}; making it again needs the limit or the lock that this DAG has"
+DAG_HINT: Final = "a DAG with `retries` then runs again"
 FREED: Final = "its result is needed to make a lost one again, but was removed"
 UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"
 NOT_STORED: Final = "its result cannot be fetched from its machine, and the store does not take it"
@@ -41,6 +43,8 @@ class InputError(NamedTuple):
 
     text: str
     value: bytes
+    kind: int = Outcome.FAILED
+    """MAY_RETRY if the call is a step, and another attempt at its DAG may succeed."""
 
 
 class Inputs:
@@ -62,6 +66,8 @@ class Inputs:
         self._waiters: dict[Call | Blob, list[Call]] = {}
         self._sizes: dict[Call, int] = {}
         """What each call has added to `bytes`. Its arguments are gone when it has ended."""
+        self._steps_with_rules: dict[Call, None] = {}
+        """Waiting steps of DAGs with a limit or a lock. They are checked whenever a call is made again."""
         self._missed: dict[Call, int] = {}
         """How often each call could not fetch an input that the store had refused."""
 
@@ -97,22 +103,35 @@ class Inputs:
         `whole` is the call itself, or the DAG call of which it is a step.
         """
         self.forget(call)
-        inputs = self.take(whole)
-        if len(inputs) < len(whole.inputs):
-            unknown = {*whole.inputs}.difference(each.id for each in inputs)
+        inputs = self.take(call)
+        if len(inputs) < len(call.inputs):
+            unknown = {*call.inputs}.difference(each.id for each in inputs)
             return _lost(min(unknown), "?", UNKNOWN)
         if error := next(filter(None, map(self._error_of, inputs)), None):
             return error
         missing = [each for each in inputs if self._is_missing(each)]
-        for each in missing if call is not whole else ():
-            if _share_a_rule(each, whole):  # a running DAG keeps its limit and its lock
-                return _lost(each.id, each.header.name, BLOCKED)
+        has_rules = call is not whole and whole.header.is_ruled  # a running DAG keeps its limit and its lock
+        if has_rules and (blocked := self._first_with_rule_of(whole, missing)) is not None:
+            return _lost_for_dag(blocked, BLOCKED)
         call.input_bytes = sum(len(each.answer) for each in inputs if not answer_forms.is_blob(each.answer))
         for each in missing:
             self.make_again(each, now)
         if missing:
             self._wait(call, missing, now)
+            if has_rules:
+                self._steps_with_rules[call] = None
         return not missing
+
+    def _first_with_rule_of(self, dag: Call, missing: list[Call]) -> Call | None:
+        """Return a call that has to run for the `missing` inputs, and needs the DAG's limit or lock."""
+        known, to_run, seen = self._table.calls, [*missing], {*missing}
+        while to_run:
+            if _share_a_rule(call := to_run.pop(), dag):
+                return call
+            sources = {known[id] for id in call.inputs if id in known} - seen
+            seen |= sources
+            to_run += sorted(filter(self._is_missing, sources), key=lambda each: each.id)
+        return None
 
     def _error_of(self, source: Call) -> InputError | None:
         """Return why an input will never have a result."""
@@ -123,6 +142,8 @@ class Inputs:
             return _error(source.id, name, failure(reason), reason)
         if isinstance(state, Ended) and not source.has_succeeded:
             return _error(source.id, name, source.answer, state.error)
+        if source.header.is_step:  # only a further attempt at its DAG makes it again
+            return _lost_for_dag(source, f"{LOST}; {DAG_HINT}") if self._is_missing(source) else None
         if answer_forms.is_blob(source.answer) and (reason := self.why_gone(source)):
             return _lost(source.id, name, reason)
         return None
@@ -167,6 +188,7 @@ class Inputs:
             self._table.transition([call], REMAKE, now, WAITS)
             self.take(call)
             self.due.append(call)
+            self.due.extend(self._steps_with_rules)
 
     def on_missed(self, call: Call, id: str, answer: bytes, now: float) -> InputError | None:
         """An executor could not fetch an input from where `answer` says. Hold the call, or return why it
@@ -198,6 +220,7 @@ class Inputs:
         """A call no longer waits here."""
         if self.waiting.pop(call, None) is not None:
             self.bytes -= self._sizes.pop(call)
+            self._steps_with_rules.pop(call, None)
 
     def wake(self, awaited: Iterable[Call | Blob]) -> None:
         """Calls have ended, or blobs have `settled`."""
@@ -256,6 +279,10 @@ def _share_a_rule(one: Call, other: Call) -> bool:
 
 def _lost(id: str, name: str, reason: str) -> InputError:
     return _error(id, name, failure(reason, cause=cb.RemoteError.RESULT_LOST), reason)
+
+
+def _lost_for_dag(source: Call, reason: str) -> InputError:
+    return _lost(source.id, source.header.name, reason)._replace(kind=Outcome.MAY_RETRY)
 
 
 def _error(id: str, name: str, answer: bytes, text: str) -> InputError:

@@ -8,6 +8,7 @@ A MULTIEXEC function has a step for one input after the other, until its result 
 
 The steps in the table are the whole state, so a restarted Ingress goes on from them. A step has no arguments
 of its own there: it gets those of its function and the results of the steps before it when it is sent.
+Large results stay on their machines. They are inputs of the next step, as those of other calls are.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 ALL_INPUTS: Final = -1
+STAY_BYTES: Final = 1 << 16
+"""A result for the next functions stays on its machine from this size on."""
 MAX_HEADERS: Final = 10_000
 
 
@@ -39,6 +43,11 @@ class StepPosition(NamedTuple):
 def position_of(step: Call) -> StepPosition:
     run, function, source = step.id.rsplit("/", 2)
     return StepPosition(run, int(function), int(source))
+
+
+def has_blob_for_next(step: Call) -> bool:
+    """Return whether a step owns a large result. That of a sink belongs to the DAG call."""
+    return step.header.fields.step.has_next and answer_forms.is_blob(step.answer)
 
 
 class DagRun:
@@ -66,6 +75,7 @@ class DagRun:
 
     def add(self, step: Call) -> None:
         self.steps[step.id] = step
+        step.add_holder(Holder.DAG)
         self.open += 1
 
     def on_ended(self, step: Call) -> None:
@@ -135,21 +145,35 @@ class DagRun:
             invalid = function.invalid_results if function.type == cb.MULTIEXEC else ()
             step = pb.Step(
                 dag=plan.name, has_next=has_next, batching=function.batching, invalid_results=invalid,
-                is_first=not plan.preceding[position], is_long=is_long,
+                is_first=not plan.preceding[position], is_long=is_long, stay_bytes=STAY_BYTES,
             )  # fmt: skip
             fields.step.MergeFrom(step)
-            if len(plan.sinks) > 1:  # only the result of a call that has ended can stay on its machine
+            if len(plan.sinks) > 1:  # a caller can fetch only the result of a call that has ended
                 fields.stay_bytes = 0
             if len(header.derived) >= MAX_HEADERS:
                 header.derived.clear()
             derived = header.derived[known] = Header(fields.SerializeToString())
         return derived
 
+    def inputs_of(self, step: Call) -> tuple[str, ...]:
+        """Return the ids of a step's inputs: large results before it, and those of the DAG call."""
+        large = {each.id: None for each in self._before(step) if answer_forms.is_blob(each.answer)}
+        is_given = self.plan.names[position_of(step).function] in self._given
+        return (*large, *self.call.inputs) if is_given else tuple(large)
+
     def arguments_of(self, step: Call) -> bytes:
         """Return a step's `Arguments`. Serialized messages that follow each other are read as one."""
-        _, position, source = position_of(step)
-        name, inputs = self.plan.names[position], self.plan.preceding[position]
+        name = self.plan.names[position_of(step).function]
         own = self._given[name].SerializeToString() + self._inputs if name in self._given else b""
-        return b"".join(
-            [own, *[self._results[each].answer for each in inputs if source in (each, ALL_INPUTS)]]
-        )
+        return b"".join([own, *map(_as_arguments, self._before(step))])
+
+    def _before(self, step: Call) -> list[Call]:
+        """Return the steps whose results a step gets."""
+        _, position, source = position_of(step)
+        return [self._results[each] for each in self.plan.preceding[position] if source in (each, ALL_INPUTS)]
+
+
+def _as_arguments(step: Call) -> bytes:
+    if not answer_forms.is_blob(step.answer):
+        return step.answer
+    return cb.Arguments(values=[cb.Value(input=step.id, whole=True)]).SerializeToString()

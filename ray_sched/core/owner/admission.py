@@ -12,8 +12,6 @@ from ray_sched.core.calls.states import (
     HOLD,
     IN_QUEUE,
     RELEASE,
-    Ended,
-    Forgotten,
     Held,
     NeedsInputs,
     NeedsRules,
@@ -111,12 +109,12 @@ class Admission:
 
     def _has_inputs(self, call: Call, now: float) -> bool:
         """If not, the call is held or has ended. Raises BadMessageError."""
-        whole = self._dag_runs.whole(call)
-        if not whole.inputs or isinstance(whole.state, (Ended, Forgotten)):
+        if not call.inputs:
             return True
+        whole = self._dag_runs.whole(call)
         verdict = self._inputs.check(call, whole, now)
         if isinstance(verdict, InputError):
-            self._attempts.fail(call, Outcome.FAILED, verdict.text, verdict.value, now)
+            self._attempts.fail(call, verdict.kind, verdict.text, verdict.value, now)
             return False
         size = len(whole.arguments) + call.input_bytes
         if verdict and size > self._max_message_bytes:

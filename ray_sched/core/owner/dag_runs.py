@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import itertools
 
-from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.states import EXPAND, FORGET, GONE, QUEUED, SENT, Ended, RunsSteps, Sent
+from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.holds import Holds
+from ray_sched.core.calls.states import EXPAND, QUEUED, SENT, Ended, RunsSteps, Sent
 from ray_sched.core.calls.steps import DagRun, position_of
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
-from ray_sched.core.owner.notices import Notices, ToPlace
+from ray_sched.core.owner.notices import Notices, ToAdmit
 from ray_sched.core.placement.rules import Rules
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -18,10 +19,13 @@ from ray_sched.wire.codec import parse
 class DagRuns:
     """`first_serial` differs from process to process, so that the ids of steps do."""
 
-    def __init__(self, table: CallTable, rules: Rules, notices: Notices, first_serial: int) -> None:
+    def __init__(
+        self, table: CallTable, holds: Holds, rules: Rules, notices: Notices, first_serial: int
+    ) -> None:
         self.by_name: dict[str, DagRun] = {}
         """A run stays until its last step has ended, which may be after its call."""
         self._table = table
+        self._holds = holds
         self._rules = rules
         self._notices = notices
         self._serials = itertools.count(first_serial)
@@ -74,10 +78,15 @@ class DagRuns:
         for id, position in [*run.ready(after)]:
             [step] = self._table.add(run.header_of(position, now), [id], [b""], now, run.call.turn)
             run.add(step)
-            self._notices.append(ToPlace(step))
+            self.set_inputs(run, step, now)
+            self._notices.append(ToAdmit(step))
+
+    def set_inputs(self, run: DagRun, step: Call, now: float) -> None:
+        if inputs := run.inputs_of(step):
+            self._table.set_inputs([step], [inputs], now)
 
     def remove(self, run: DagRun, now: float) -> None:
         """Forget a run whose steps have all ended."""
         del self.by_name[run.name]
-        self._table.transition([*run.steps.values()], FORGET, now, GONE)
+        self._holds.release(run.steps.values(), Holder.DAG, now)
         self._rules.stop_lingering(run.call, now)

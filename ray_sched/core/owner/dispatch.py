@@ -395,7 +395,7 @@ class Dispatcher:
         if not call.header.is_step:
             return len(call.arguments) + call.input_bytes
         run = self._dag_runs.of_step(call)
-        return len(run.arguments_of(call)) + run.call.input_bytes
+        return len(run.arguments_of(call)) + call.input_bytes
 
     def _is_short(self, call: Call, kind: str) -> bool:
         return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
@@ -438,8 +438,8 @@ class Dispatcher:
             wholes, arguments = calls, [call.arguments for call in calls]
         if self._inputs.of:
             arguments = [
-                own + self._inputs.serialized(whole, executor.ip, now) if whole.inputs else own
-                for own, whole in zip(arguments, wholes, strict=True)
+                own + self._inputs.serialized(call, executor.ip, now) if call.inputs else own
+                for own, call in zip(arguments, calls, strict=True)
             ]
         codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
         message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)

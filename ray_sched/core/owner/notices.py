@@ -17,6 +17,12 @@ class ToPlace(NamedTuple):
     has_begun: bool = False
 
 
+class ToAdmit(NamedTuple):
+    """A step was added to the table."""
+
+    step: Call
+
+
 class Unsendable(NamedTuple):
     """A call has left its queue, because it cannot be sent."""
 
@@ -28,4 +34,4 @@ class StepEnded(NamedTuple):
     step: Call
 
 
-Notices = deque[ToPlace | Unsendable | StepEnded]
+Notices = deque[ToPlace | ToAdmit | Unsendable | StepEnded]

@@ -28,7 +28,7 @@ from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
 from ray_sched.core.owner.mode import GroupMode
-from ray_sched.core.owner.notices import Notices, StepEnded, ToPlace, Unsendable
+from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPlace, Unsendable
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
@@ -79,7 +79,7 @@ class CallOwner:
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
         self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
         self.pauses = pauses = Pauses(table, shelved_s)
-        self.dag_runs = dag_runs = DagRuns(table, rules, notices, nonce >> 32)
+        self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
         self.dispatcher = dispatcher = Dispatcher(
             config, table, executors, sessions, handed_over, inputs, rules, dag_runs, notices, effects,
             policy, rng,
@@ -94,7 +94,7 @@ class CallOwner:
         self._admission = admission = Admission(
             config, mode, table, pauses, inputs, rules, dag_runs, dispatcher, attempts, cancellations
         )
-        self._step_ends = StepEnds(dag_runs, attempts, cancellations, results)
+        self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
         self._accepting = Accepting(
             config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
             attempts, admission,
@@ -119,6 +119,8 @@ class CallOwner:
                     self._step_ends.on_ended(step, now)
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
                     self._admission.place(call, now, first=first, has_begun=has_begun)
+                case ToAdmit(step) if isinstance(step.state, Queued):
+                    self._admission.admit(step, now)
                 case Unsendable(call, error) if isinstance(call.state, Queued):
                     self.attempts.on_unsendable(call, error, now)
 

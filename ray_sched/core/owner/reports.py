@@ -171,7 +171,7 @@ class RunReports:
         elif outcome.kind == pb.Outcome.NOT_SHARED:
             self._attempts.ask_for_arguments(call, now)
         elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
-            self._attempts.fail(call, pb.Outcome.FAILED, error.text, error.value, now)
+            self._attempts.fail(call, error.kind, error.text, error.value, now)
 
     def _count(self, header: Header, done: int) -> None:
         plan = self._plans.get(header.name) if header.is_dag else None

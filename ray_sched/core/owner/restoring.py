@@ -23,7 +23,7 @@ from ray_sched.core.calls.states import (
     RunsSteps,
     Sent,
 )
-from ray_sched.core.calls.steps import position_of
+from ray_sched.core.calls.steps import has_blob_for_next, position_of
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.attempts import LONGEST_PAUSE_S
@@ -86,6 +86,8 @@ class Restoring:
                 run.add(step)
                 if step.has_ended:
                     run.on_ended(step)
+                elif not step.inputs:  # earlier versions gave steps none
+                    self._dag_runs.set_inputs(run, step, now)
             yield 1
 
     def _forget_step(self, step: Call, now: float) -> None:
@@ -103,8 +105,10 @@ class Restoring:
         known = self._table.calls
         for call in calls:
             if not call.has_ended:
-                if call.inputs:
+                if call.inputs and call.id in known:
                     self._inputs.take(call)
+            elif has_blob_for_next(call):
+                self._blobs.add(call, (), now)
             elif not call.header.is_step and answer_forms.is_blob(call.answer):
                 self._blobs.add(call, [known[id] for id in call.inputs if id in known], now)
             yield 1

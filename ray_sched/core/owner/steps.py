@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import Call, Header, Result
 from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.states import SUCCEEDED, Ended
-from ray_sched.core.calls.steps import DagRun
+from ray_sched.core.calls.steps import DagRun, has_blob_for_next
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
@@ -15,8 +16,14 @@ from ray_sched.wire.calls_pb2 import Cancellation, Outcome
 
 class StepEnds:
     def __init__(
-        self, dag_runs: DagRuns, attempts: Attempts, cancellations: Cancellations, results: Results
+        self,
+        blobs: Blobs,
+        dag_runs: DagRuns,
+        attempts: Attempts,
+        cancellations: Cancellations,
+        results: Results,
     ) -> None:
+        self._blobs = blobs
         self._dag_runs = dag_runs
         self._attempts = attempts
         self._cancellations = cancellations
@@ -26,6 +33,8 @@ class StepEnds:
         run, ended = self._dag_runs.of_step(step), step.state
         assert isinstance(ended, Ended)
         run.on_ended(step)
+        if has_blob_for_next(step):
+            self._blobs.add(step, (), now)
         if ended.kind not in (Outcome.DONE, Outcome.INVALID):
             if self._is_current(run):
                 self._attempts.fail(run.call, ended.kind, ended.error, step.answer, now)

@@ -163,12 +163,17 @@ class Endings:
         if header.as_json:
             return to_json_value(result).SerializeToString()
         by_name = header.is_for_caller and is_private(request.function)
-        if header.stay_bytes and not isinstance(request, OriginalRequest) and may_be_large(result):
-            parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
-            is_large = shared_files.size_of(parts) >= header.stay_bytes
-            if is_large and (blob := self._blob(request, _blob_name(request), parts)) is not None:
-                return blob
-        return pickled(partial(dumps, by_name=by_name), result)
+        return self._blob_if_large(request, result, by_name) or pickled(
+            partial(dumps, by_name=by_name), result
+        )
+
+    def _blob_if_large(self, request: RunRequest, result: Any, by_name: bool) -> bytes | None:
+        stay_bytes = request.header.stay_bytes
+        if not stay_bytes or isinstance(request, OriginalRequest) or not may_be_large(result):
+            return None
+        parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
+        is_large = shared_files.size_of(parts) >= stay_bytes
+        return self._blob(request, _blob_name(request), parts) if is_large else None
 
     def _with_large_copy(
         self, request: RunRequest, result: Any, answer: bytes, wants_copy: bool
@@ -232,9 +237,14 @@ class Endings:
         return None
 
     def _for_next(self, request: RunRequest, result: Any) -> bytes:
-        """Return the `Arguments` that the next functions of a DAG get."""
-        convert = partial(to_value, by_name=is_private(request.function))
+        """Return the `Arguments` that the next functions of a DAG get, or a blob as their one argument."""
+        by_name = is_private(request.function)
+        convert = partial(to_value, by_name=by_name)
         with self._unlocked:
+            if type(result) is not tuple and (
+                blob := self._blob_if_large(request, unwrapped(result), by_name)
+            ):
+                return blob
             arguments = cb.Arguments(values=[pickled(convert, each) for each in arguments_for_next(result)])
         if isinstance(result, WholeTuple):
             arguments.values[0].whole = True

@@ -7,7 +7,7 @@ import pytest
 
 from ray_sched.core.calls.blobs import BLOBS
 from ray_sched.core.calls.call import Result
-from ray_sched.core.calls.inputs import FREED, LOST, NOT_STORED
+from ray_sched.core.calls.inputs import BLOCKED, FREED, LOST, NOT_STORED
 from ray_sched.core.calls.states import QUEUED, SUCCEEDED, NeedsInputs
 from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms
@@ -379,6 +379,47 @@ def test_a_dag_with_branches_is_made_again() -> None:
             group.kept(0, "dag", is_missing=True)
             runs = group.needs("next", "dag")
     assert answer_forms.blob_in(inputs_of(*runs)["dag"]).name == group.names["dag"]
+
+
+@either_journal
+def test_the_large_result_of_a_step_is_an_input_of_the_next_ones(from_snapshot: bool) -> None:
+    group = Pipelines(2)
+    [a] = group.needs("dag", name=DIAMOND)
+    runs = group.finish_large(a) + group.restart(from_snapshot=from_snapshot)
+    ran = []
+    while functions(runs) != ["d"]:
+        run, *others = runs
+        [argument], [(id, answer)] = run.arguments().values, inputs_of(run).items()
+        assert argument.input == id and answer_forms.blob_in(answer).name == group.names["dag"]
+        ran.append(run.function)
+        runs = others + group.finish(run)
+    assert ran == ["b", "c"] and inputs_of(*runs) == {}
+    assert group.ordered(group.tid(a), "remove") == []
+    group.finish(*runs)
+    group.confirm()
+    assert group.ordered(group.tid(a), "remove") == ["dag"] and not group.calls
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_the_loss_of_a_large_result_of_a_step_ends_the_attempt_at_its_dag(retries: int) -> None:
+    group = Pipelines()
+    [b] = group.finish_large(*group.needs("dag", name=DIAMOND, retries=retries))
+    [c] = group.miss(b, *inputs_of(b))
+    runs = group.kept(0, "dag", is_missing=True) + group.miss(c, *inputs_of(c)) + group.later(1)
+    if retries:
+        assert functions(runs) == ["a"] and not group.answers["dag"]
+    else:
+        assert runs == [] and LOST in group.error("dag") and "retries" in group.error("dag")
+
+
+def test_a_dag_does_not_wait_for_an_earlier_input_that_needs_its_lock() -> None:
+    group = Pipelines()
+    group.make("a", retries=2, lock="lock")
+    group.make("b", "a", retries=2)
+    group.release("a")
+    group.miss(*group.needs("dag", "b", name=DIAMOND, lock="lock"), "b")
+    group.kept(0, "b", is_missing=True)
+    assert BLOCKED in group.error("dag") and group.cause("dag") == (RESULT_LOST, "a")
 
 
 def test_a_step_waits_for_an_input_that_is_made_again() -> None:
