@@ -71,7 +71,9 @@ def moved_by(work: Callable[[], object]) -> Moved:
 
 class Machine:
     def __init__(self, stack: ExitStack, folder: Path) -> None:
-        config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+        settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
+        settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
+        config = Config(host=HOST).replace(**settings)
         stack.enter_context(group(config))
         executor = ExecutorServer(config, 0)
         executor.start()
@@ -115,6 +117,13 @@ def test_a_dag_with_two_readers_moves_nothing(machine: Machine) -> None:
     results = [both(0.0).result(WAIT_S)]
     assert moved_by(lambda: results.append(both(0.0).result(WAIT_S))).in_all < OVERHEAD
     assert results == [SIZE // 8 + 1] * 2
+
+
+def test_a_consumer_with_a_key_moves_nothing(machine: Machine) -> None:
+    def work() -> None:
+        assert machine.total.options(key="once")(machine.make()).result(WAIT_S) == SIZE // 8
+
+    assert moved_by(work).in_all < OVERHEAD
 
 
 PRODUCERS: dict[str, tuple[Callable[[Any], Any], str]] = {
