@@ -20,6 +20,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
+from ray_sched.client.options import DEFAULTS, Changes
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
 from ray_sched.client.uploads.closures import Closures
@@ -371,6 +372,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         client_id: str | None = None,
         continuation: Continuation | None = None,
         timeout_s: float | None = None,
+        **options: Unpack[Changes],
     ) -> Future[Any]:
         """Call a DAG by its name.
 
@@ -386,11 +388,13 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             client_id: The name of this writer in causal values.
             continuation: A DAG that is called with the result.
             timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
+            **options: As for `RemoteDag.options`.
         """
         return self.calls.call_dag(
             name,
             by_function(name, args),
             continuation,
+            options=DEFAULTS.of_dag(options),
             output_key=output_key or "",
             consistency=consistency,
             client_id=client_id or "",

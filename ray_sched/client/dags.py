@@ -175,9 +175,7 @@ class RemoteDag(Generic[P, R]):
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
         """As `RemoteFunction.options`. The time limit is for all functions that one executor runs in
         a row."""
-        if "executor" in changes:
-            raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
-        return RemoteDag(self._client, self._registration, self._options.changed(changes))
+        return RemoteDag(self._client, self._registration, self._options.of_dag(changes))
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         """Call the DAG."""

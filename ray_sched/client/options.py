@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
 from ray_sched.client.calls.option_values import Errors, Flag, Name, Number, Time, Values
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
@@ -194,6 +194,12 @@ class Options:
                 raise TypeError(f"there is no option {name!r}: use {', '.join(NAMES)}")
         start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
         return replace(self, **{**start, **changes})  # type: ignore[arg-type]
+
+    def of_dag(self, changes: Changes) -> Options:
+        """As `changed`, for the call of a DAG. Raises InvalidDagError."""
+        if "executor" in changes:
+            raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
+        return self.changed(changes) if changes else self
 
     @classmethod
     def of_function(cls, stored: bytes) -> Options:

@@ -346,7 +346,10 @@ class Session:
             if (register := register or self.calls.renewals.by_name.get(name)) is None:
                 raise not_registered(name)
             self.calls.renewals.begin(now)
-            register()
+            try:
+                register()
+            except NoSuchDagError:  # the name is that of a DAG
+                raise not_registered(name) from None
         self._found_at[name] = now
 
     def timeout_or_default(self, timeout_s: float | None) -> float:

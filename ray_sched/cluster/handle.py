@@ -17,6 +17,7 @@ import ray
 from ray_sched import pickling
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.options import DEFAULTS, NAMES, Options
+from ray_sched.cluster.turns import Turn
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
@@ -149,7 +150,9 @@ class Method:
         request = HandleRequest(self._name, args, keywords, ours)
         if self._name == "register":
             request = _registration(*args, **keywords)
-        return self._actor.serve.options(**for_ray).remote(*request.packed())
+        serve, (body, *refs) = self._actor.serve.options(**for_ray), request.packed()
+        sender = f"{ray.get_runtime_context().get_worker_id()} {hash(self._actor)}"
+        return serve.remote(Turn.next(sender, is_counted=not refs), body, *refs)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

@@ -3,7 +3,9 @@
 Rules of this file:
 1. The client's requests take the same way as those of all other clients.
 2. The methods share an event loop. What blocks runs in a thread, but a call waits for its result without one.
-3. Results and errors of functions become objects only in the program that gets them.
+3. The requests of one process take effect in their order. A method that has taken effect, and then waits for
+   a result, returns that wait as a coroutine.
+4. Results and errors of functions become objects only in the program that gets them.
 """
 
 from __future__ import annotations
@@ -11,10 +13,11 @@ from __future__ import annotations
 import asyncio
 import builtins
 import contextlib
+import inspect
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.client import Client
@@ -28,6 +31,7 @@ from ray_sched.client.request_builders import DagFunction, by_function
 from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster.actor_client import Threads
 from ray_sched.cluster.handle import OPTIONS, HandleRequest, Upload
+from ray_sched.cluster.turns import Turn, Turns
 from ray_sched.config import Config
 from ray_sched.errors import ExecutionError, KeyMissingError, RaySchedError, RefusedError, failed
 from ray_sched.kvs.client import KvsClient
@@ -39,7 +43,10 @@ from ray_sched.wire.codec import check_name, parse
 from ray_sched.wire.curve import Keys
 
 _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
-"""One thread sends all calls, so they keep their order. DAGs may wait long for executors."""
+"""DAGs may wait long for executors."""
+
+T = TypeVar("T")
+Wait = Coroutine[Any, Any, "RemoteValue"]
 
 
 class RemoteValue:
@@ -71,6 +78,10 @@ def _error_in_caller(raw: bytes, refused: RefusedError, what: str, why: str) -> 
     return error_of(parse(cb.Value, raw), refused, what, why)
 
 
+async def _final(result: Any) -> Any:
+    return await result if inspect.iscoroutine(result) else result
+
+
 class HandleMethods:
     """`docs/ray.md` describes the methods. Those for calls get their options as the first argument."""
 
@@ -80,12 +91,22 @@ class HandleMethods:
         self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
         self._declared = DeclaredOptions(kvs, config.kvs_host)
         self._threads = Threads("handle", _THREADS)
+        self._turns = Turns()
 
     def close(self) -> None:
         self._threads.close()
         self._client.close()
 
+    async def serve(self, turn: Turn, body: bytes, resolved: Sequence[Any]) -> Any:
+        """Carry out a packed request. `resolved` are the values of its `ObjectRef`s."""
+        async with self._turns.take(turn):
+            result = await self._take_effect(HandleRequest.unpacked(body, resolved))
+        return await _final(result)
+
     async def carry_out(self, request: HandleRequest) -> Any:
+        return await _final(await self._take_effect(request))
+
+    async def _take_effect(self, request: HandleRequest) -> Any:
         options = [dict(request.options)] if request.method in OPTIONS else []
         return await getattr(self, request.method)(*options, *request.args, **request.keywords)
 
@@ -144,26 +165,26 @@ class HandleMethods:
 
     # --- calls ---
 
-    async def call(self, options: dict[str, Any], /, *args: Any, **keywords: Any) -> RemoteValue:
+    async def call(self, options: dict[str, Any], /, *args: Any, **keywords: Any) -> Wait:
         """Call the function whose name is the first argument, and return its result."""
         timeout_s = (options if "timeout_s" in options else keywords).pop("timeout_s", None)
         name, *arguments = args or [keywords.pop("name", None)]
         function = await self._function(name, options)
-        return await self._own_result(partial(function, *arguments, **keywords), timeout_s)
+        return await self._send(partial(function, *arguments, **keywords), timeout_s)
 
     async def call_dag(
         self, options: Any, /, name: str, args: Any = None, *, timeout_s: float | None = None
-    ) -> RemoteValue:
+    ) -> Wait:
         """Call a DAG with arguments as for `Client.call_dag`, and return its result."""
         timeout_s = options.pop("timeout_s", timeout_s)
         send = partial(
             self._client.calls.call_dag,
             name,
             by_function(name, args),
-            options=DEFAULTS.changed(options) if options else DEFAULTS,
+            options=DEFAULTS.of_dag(options),
             timeout_s=self._client.timeout_or_default(None),
         )
-        return await self._own_result(send, timeout_s)
+        return await self._send(send, timeout_s)
 
     async def enqueue(self, options: dict[str, Any], name: str, /, *args: Any, **keywords: Any) -> str:
         """Make a job, and return its id."""
@@ -175,15 +196,20 @@ class HandleMethods:
         options = await self._declared.of(check_name("a function", name))
         return RemoteFunction(self._client, name, options=options.changed(changes) if changes else options)
 
-    async def _own_result(self, send: Callable[[], Future[Any]], timeout_s: float | None) -> RemoteValue:
-        """Make a call, and return its result. `ray.cancel` cancels the call if no executor has it yet."""
+    async def _send(self, send: Callable[[], Future[Any]], timeout_s: float | None) -> Wait:
+        """Make a call. `ray.cancel` cancels it if no executor has it yet."""
         sending = asyncio.ensure_future(self._threads.run("calls", send))
-        try:
-            return await self._result(await asyncio.shield(sending), timeout_s)
-        except asyncio.CancelledError:
-            with contextlib.suppress(RaySchedError):
-                await self._threads.run("others", (await sending).cancel)
-            raise
+
+        async def unless_cancelled(step: Awaitable[T]) -> T:
+            try:
+                return await step
+            except asyncio.CancelledError:
+                with contextlib.suppress(RaySchedError):
+                    await self._threads.run("others", (await sending).cancel)
+                raise
+
+        future = await unless_cancelled(asyncio.shield(sending))
+        return unless_cancelled(self._result(future, timeout_s))
 
     async def _result(self, future: Future[Any], timeout_s: float | None) -> RemoteValue:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
@@ -206,10 +232,10 @@ class HandleMethods:
 
     # --- jobs and limits ---
 
-    async def future(self, id_or_key: str, *, timeout_s: float | None = None) -> RemoteValue:
+    async def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Wait:
         """Return the result of an earlier call."""
         future = await self._threads.run("others", self._client.future, id_or_key)
-        return await self._result(future, timeout_s)
+        return self._result(future, timeout_s)
 
     async def cancel(self, id: str, *, force: bool = True) -> bool:
         return await self._threads.run("others", self._client.cancel, id, force=force)

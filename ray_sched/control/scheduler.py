@@ -28,6 +28,7 @@ from ray_sched.cluster.actor_process import prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.handle import HandleRequest
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
+from ray_sched.cluster.turns import Turn
 from ray_sched.config import Config
 from ray_sched.control.apps import Apps
 from ray_sched.control.catalog import Catalog
@@ -171,9 +172,8 @@ class SchedulerActor:
     # --- for Python programs that have the actor handle ---
 
     @ray.method(concurrency_group="api")
-    async def serve(self, body: bytes, *resolved: Any) -> Any:
-        """Carry out a packed `HandleRequest`. `resolved` are the values of its `ObjectRef`s."""
-        return await self._handle.carry_out(HandleRequest.unpacked(body, resolved))
+    async def serve(self, turn: Turn, body: bytes, *resolved: Any) -> Any:
+        return await self._handle.serve(turn, body, resolved)
 
     register = _direct("register")
     register_dag = _direct("register_dag")

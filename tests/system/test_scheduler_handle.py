@@ -84,6 +84,43 @@ def test_values_are_stored_and_read(scheduler: Any) -> None:
         ray.get(scheduler.get.remote("handle_nothing"))
 
 
+def test_the_methods_of_a_process_take_effect_in_their_order(scheduler: Any, tmp_path: Path) -> None:
+    reads, path = [], tmp_path / "order"
+    for number in range(50):
+        scheduler.put.remote("handle_latest", number)
+        reads.append(scheduler.get.remote("handle_latest"))
+    assert ray.get(reads) == [*range(50)]
+    for number in range(5):
+        scheduler.register.remote(lambda _, number=number: number, "handle_version")
+        assert ray.get(scheduler.call.remote("handle_version")) == number
+
+    def note(_, number):
+        with path.open("a") as file:
+            file.write(f"{number} ")
+
+    scheduler.register.remote(note, "handle_note")
+    calls = [
+        scheduler.call.options(lock="handle_order").remote("handle_note", number) for number in range(50)
+    ]
+    ray.get(calls)
+    assert [*map(int, path.read_text().split())] == [*range(50)]
+
+
+def test_a_named_dag_takes_options_but_is_no_function(scheduler: Any, client: Client, tmp_path: Path) -> None:
+    def once(_):
+        if not (tmp_path / "tried").exists():
+            (tmp_path / "tried").touch()
+            raise OSError
+        return "again"
+
+    scheduler.register.remote(once, "handle_once")
+    ray.get(scheduler.register_dag.remote("handle_retried", ["handle_once"]))
+    assert client.call_dag("handle_retried", retries=1).result(WAIT_S) == "again"
+    with pytest.raises(ray_sched.FunctionNotFoundError):
+        ray.get(scheduler.enqueue.remote("handle_retried"))
+    ray.get(scheduler.delete_dag.remote("handle_retried"))
+
+
 def test_refusals_name_their_reason(scheduler: Any) -> None:
     with pytest.raises(ray_sched.FunctionNotFoundError, match="'handle_unknown' failed: no such function"):
         ray.get(scheduler.call.remote("handle_unknown"))

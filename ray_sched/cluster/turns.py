@@ -1,0 +1,73 @@
+"""Lets the requests of each process take effect in their order. Ray starts an async actor's tasks in any.
+
+The sender counts its requests, and each says how many have come before it. One that waits for an `ObjectRef`
+is not counted, so it holds up no later one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Final, NamedTuple
+
+GAP_S: Final = 2.0
+"""Time to wait for an earlier request to arrive. It may have been cancelled, or have gone to the process
+before a restart."""
+MAX_SENDERS: Final = 10_000
+
+_sent: Final = Counter[str]()
+_sent_lock: Final = threading.Lock()
+
+
+class Turn(NamedTuple):
+    sender: str
+    after: int
+    is_counted: bool
+
+    @staticmethod
+    def next(sender: str, *, is_counted: bool) -> Turn:
+        with _sent_lock:
+            turn = Turn(sender, _sent[sender], is_counted)
+            _sent[sender] += is_counted
+        return turn
+
+
+class _Sender:
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self._arrived = 0
+        self._awaited: dict[int, asyncio.Event] = {}
+
+    async def wait_for(self, count: int) -> None:
+        while (arrived := self._arrived) < count:
+            try:
+                await asyncio.wait_for(self._awaited.setdefault(count, asyncio.Event()).wait(), GAP_S)
+            except asyncio.TimeoutError:
+                if arrived == self._arrived:
+                    self.on_arrived(min(self._awaited))
+
+    def on_arrived(self, count: int) -> None:
+        self._arrived = max(self._arrived, count)
+        if (awaited := self._awaited.pop(count, None)) is not None:
+            awaited.set()
+
+
+class Turns:
+    """For the thread of an event loop."""
+
+    def __init__(self) -> None:
+        self._senders: dict[str, _Sender] = {}
+
+    @contextlib.asynccontextmanager
+    async def take(self, turn: Turn) -> AsyncIterator[None]:
+        """Enter when the sender's earlier requests have left."""
+        sender = self._senders[turn.sender] = self._senders.pop(turn.sender, None) or _Sender()
+        if len(self._senders) > MAX_SENDERS:
+            del self._senders[next(iter(self._senders))]
+        await sender.wait_for(turn.after)
+        sender.on_arrived(turn.after + turn.is_counted)
+        async with sender.lock:
+            yield
