@@ -26,7 +26,7 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.owner.dag_runs import DagRuns
-from ray_sched.core.owner.notices import Notices, Unsendable
+from ray_sched.core.owner.notices import Notices, ToPause, Unsendable
 from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
@@ -55,6 +55,9 @@ from ray_sched.wire.codec import parse
 NO_EXECUTOR_S: Final = 60.0
 """Time that calls wait while no executor is known that could run them, and no further one is going to start:
 it may be restarting."""
+PIN_PAUSE_S: Final = 0.25
+"""Time after which a DAG call looks again where its functions are pinned."""
+NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
 MAX_RUNS_AT_ONCE: Final = 200
 """Messages that are sent before the Ingress looks at its ports again."""
 
@@ -163,11 +166,16 @@ class Dispatcher:
         self.waiting.add(queue, calls, first)
 
     def _is_chain_for_ours(self, call: Call, plan: Plan, is_new: bool, again: bool, now: float) -> bool:
-        """Return True if one of our executors will run a whole DAG. Otherwise hand the call over, or begin
-        its steps."""
+        """Return True if one of our executors will run a whole DAG. Otherwise hand the call over, begin
+        its steps, or let it wait until it is clear which of these it needs."""
         if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
             _check_functions(plan, call.arguments)
         if self._originals.get_dag(call, plan, again, now) and self._hand_over_dag(plan, call, now):
+            return False
+        if name := self._originals.without_pin_on_ours(plan):
+            if now - call.came_at >= NO_EXECUTOR_S:
+                raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {NO_PIN}")
+            self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return False
         if plan.is_chain and not self.functions.needs_steps(plan.names):
             return True
@@ -208,13 +216,14 @@ class Dispatcher:
             # Further executors do not help a function that is not pinned, although there are some.
             lacks_pin = _is_pinned(queue) and bool(self._executors.reporting[queue.kind])
             if lacks_pin:
-                to_add = "it keeps state, and is pinned on none; free an executor, or create its DAG again"
+                to_add = NO_PIN
             if queue.deepest < 0 or self._can_run(queue) or not to_add:
                 self._no_executor_since.pop(queue, None)
                 continue
             waited_s = now - self._no_executor_since.setdefault(queue, now)
             # Executors of the built-in kinds may also be started by hand.
             is_hopeless = queue.kind not in kinds.BUILT_IN and not self._may_come(queue.kind, now)
+            is_hopeless |= _is_pinned(queue) and self._originals.hold(queue.first().header.name)
             while (waited_s >= NO_EXECUTOR_S or is_hopeless) and queue.deepest >= 0:
                 [call] = self.waiting.take(queue, queue.first(), 1)
                 when = "can start" if is_hopeless else f"was known for {NO_EXECUTOR_S:g} s"

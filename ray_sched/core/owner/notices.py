@@ -23,6 +23,13 @@ class ToAdmit(NamedTuple):
     step: Call
 
 
+class ToPause(NamedTuple):
+    """A call cannot be placed yet."""
+
+    call: Call
+    until: float
+
+
 class Unsendable(NamedTuple):
     """A call has left its queue, because it cannot be sent."""
 
@@ -34,4 +41,4 @@ class StepEnded(NamedTuple):
     step: Call
 
 
-Notices = deque[ToPlace | ToAdmit | Unsendable | StepEnded]
+Notices = deque[ToPlace | ToAdmit | ToPause | Unsendable | StepEnded]

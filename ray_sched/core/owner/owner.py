@@ -28,7 +28,7 @@ from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
 from ray_sched.core.owner.mode import GroupMode
-from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPlace, Unsendable
+from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
@@ -121,6 +121,8 @@ class CallOwner:
                     self._admission.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now)
+                case ToPause(call, until) if isinstance(call.state, Queued):
+                    self.pauses.pause(call, until, now)
                 case Unsendable(call, error) if isinstance(call.state, Queued):
                     self.attempts.on_unsendable(call, error, now)
 

@@ -85,6 +85,8 @@ class RunReports:
         if status.origin != session.origin or status.is_departing != session.is_departing:
             session.origin, session.is_departing = status.origin, status.is_departing
             self._blobs.on_executor(session, not session.is_departing, now)
+        if status.is_ending:
+            self._executors.died(session.address)
         if session.lingering and not status.is_ending:
             self._on_process_ended(session, now)
         elif status.is_ending and not session.lingering:

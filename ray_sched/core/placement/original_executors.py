@@ -8,7 +8,8 @@ Original executors report neither their load nor the end of a call, and ignore o
 2. Where a kind has only original executors, they get all calls. A call is refused if it asks for something
    that they cannot keep (`promise_of`).
 3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
-   treated as in rule 2. The call then goes at once to the executors that hold the functions.
+   treated as in rule 2. The call then goes at once to the executors that hold the functions. While
+   such a function has no pin, its DAG calls do not begin.
 """
 
 from __future__ import annotations
@@ -92,6 +93,22 @@ class OriginalExecutors:
             return False
         return not was_for_ours or self._has_original_holder(plan)
 
+    def without_pin_on_ours(self, plan: Plan) -> str:
+        """Return a function of a DAG that keeps state, and whose pin is on an original executor or may get
+        there; "" if there is none. Steps cannot reach it."""
+        for name in plan.names if self.are_known else ():
+            holders = self._table.functions.get(name) or ()
+            is_bound = self._traits_of(name).keeps_state and not self._has_settings(name)
+            if is_bound and not any(executor.takes_runs for executor in holders):
+                return name
+        return ""
+
+    def hold(self, function: str) -> bool:
+        """Return whether an original executor holds a function. One that has not reported yet may be ours."""
+        return any(
+            each.reported and not each.takes_runs for each in self._table.functions.get(function) or ()
+        )
+
     def _traits_of(self, function: str) -> Traits:
         return traits_of(function, self._traits)
 
@@ -129,9 +146,7 @@ class OriginalExecutors:
         return True
 
     def _has_original_holder(self, plan: Plan) -> bool:
-        """An executor that has not reported yet may be ours."""
-        holders = (executor for name in plan.names for executor in self._table.functions.get(name) or ())
-        return any(executor.reported and not executor.takes_runs for executor in holders)
+        return any(map(self.hold, plan.names))
 
 
 def promise_of(header: Header) -> str:

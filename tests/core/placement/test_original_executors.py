@@ -162,3 +162,43 @@ def test_its_calls_wait_for_a_new_pin_and_fail_if_none_comes() -> None:
     group.call("count", "fails")
     group.later(NO_EXECUTOR_S + 1)
     assert "it keeps state, and is pinned on none" in group.error("fails")
+
+
+def mixed_chain() -> Group:
+    group = Group()
+    group.dispatcher.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.join(0, "a")
+    group.original(5, "b", "c")
+    return group
+
+
+def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_original_executors() -> None:
+    group = mixed_chain()
+    group.join(0)
+    assert group.call(CHAIN, **OF_ORIGINAL_CLIENT) == group.effects.to_originals == []
+    group.original(5, "a", "b", "c")
+    assert group.later(1) == []
+    assert {executor.tid for executor, _, _ in group.effects.to_originals} == {5}
+
+
+def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
+    group = mixed_chain()
+    group.join(0)
+    group.call(CHAIN, "fails")
+    assert group.later(NO_EXECUTOR_S + 1) == [] and "it keeps state" in group.error("fails")
+
+
+def test_an_executor_that_is_ending_gets_no_dag() -> None:
+    group = mixed_chain()
+    group.report(0, is_ending=True)
+    assert group.call(CHAIN) == group.effects.to_originals == []
+
+
+def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None:
+    group = with_counter()
+    [first] = group.call("two", "fails")
+    group.join(7)
+    group.original(5, "counter")
+    group.finish(first)
+    group.later(1)
+    assert "pinned on none of ours" in group.error("fails")
