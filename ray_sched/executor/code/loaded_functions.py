@@ -306,8 +306,8 @@ class Functions:
             variables = {variable.name: variable.value for variable in value.variables}
             run = variables.pop(RUN, b"").decode()
             program = None if programs is None else programs.of(value, run)
-            if has_setup and programs is not None and program is not None:
-                program = programs.for_setup(program)
+            if programs is not None and program is not None:
+                program = programs.for_setup(program) if has_setup else programs.for_function(program)
             if programs is not None and not programs.is_in(program, variables):
                 if is_busy:
                     return _Loaded(body, None, program, library=library)

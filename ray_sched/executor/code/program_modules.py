@@ -146,18 +146,28 @@ class LoadedPrograms:
         Programs belong to one project if they import a module from the same place. Raises OtherModulesError
         if the earlier program has other files, or if its modules are not loaded any more.
         """
-        places = [*program.manifest.origins.items()]
+        if (chosen := self._with_equal_files(program)) is None:
+            raise OtherModulesError("the executor has run a setup with other files of the project: try again")
+        self._set_up.update(dict.fromkeys(program.manifest.origins.items(), ref(chosen)))
+        return chosen
+
+    def for_function(self, program: LoadedProgram) -> LoadedProgram:
+        """As `for_setup`, for a function without one. For other files, it returns the program itself."""
+        return self._with_equal_files(program) or program
+
+    def _with_equal_files(self, program: LoadedProgram) -> LoadedProgram | None:
+        places = program.manifest.origins.items()
         earlier = {self._set_up[place]() for place in places if place in self._set_up} or {program}
         chosen = earlier.pop()
         if earlier or chosen is None or not (chosen is program or chosen.has_equal_files(program)):
-            raise OtherModulesError("the executor has run a setup with other files of the project: try again")
+            return None
         added = program.tops - chosen.tops
         chosen.borrowed.update(dict.fromkeys(added, program))
         chosen.tops |= added
         if added and chosen is self.current:
             self._hidden.update(_take(added))
             unpickling.program_modules = chosen.tops
-        self._set_up.update(dict.fromkeys(places, ref(chosen)))
+        self._set_up.update({place: ref(chosen) for place in places if place[0] in added})
         return chosen
 
     @property

@@ -195,6 +195,20 @@ def test_a_new_run_removes_the_functions_of_idle_runs(
     assert functions.names() == ["third"]
 
 
+@pytest.mark.parametrize("has_set_up", [False, True])
+def test_after_a_setup_all_functions_of_equal_files_have_its_modules(
+    bench: Bench, programs: LoadedPrograms, has_set_up: bool
+) -> None:
+    register_scaled(bench, "one run", first=1)
+    register_scaled(bench, "another run", second=2)
+    functions = Functions(bench.kvs.get, None, programs)
+    first = functions.get("first")
+    if has_set_up:
+        programs.for_setup(programs.current)
+    second = functions.get("second")
+    assert (second.__globals__ is first.__globals__) == has_set_up and second() == 2
+
+
 def test_each_function_has_the_variables_with_which_it_was_registered(
     bench: Bench, programs: LoadedPrograms
 ) -> None:
