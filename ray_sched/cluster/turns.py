@@ -64,7 +64,8 @@ class Turns:
     @contextlib.asynccontextmanager
     async def take(self, turn: Turn) -> AsyncIterator[None]:
         """Enter when the sender's earlier requests have left."""
-        sender = self._senders[turn.sender] = self._senders.pop(turn.sender, None) or _Sender()
+        sender = self._senders.pop(turn.sender) if turn.sender in self._senders else _Sender()
+        self._senders[turn.sender] = sender
         if len(self._senders) > MAX_SENDERS:
             del self._senders[next(iter(self._senders))]
         await sender.wait_for(turn.after)
