@@ -48,7 +48,7 @@ def connect(
             port](deploy.md#from-a-laptop). Default: the variable `RAY_SCHED_HOST`; in a Ray job, task or
             actor the scheduler in the same Ray cluster; else this machine. Inside a function that an
             executor runs, it is the scheduler of that executor.
-        timeout_s: Seconds that a request may take.
+        timeout_s: Seconds that a request waits while the scheduler is silent. A busy one may take longer.
         local_ip: The address of this machine to which executors and the key-value store send. Default: the
             one from which `host` is reached.
         kvs_routing_ports: 4 for an original Anna in cluster mode, else 1.
