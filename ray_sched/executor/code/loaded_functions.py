@@ -240,6 +240,9 @@ class Functions:
             raise
         if served is None:  # it was registered again meanwhile
             return
+        if loaded.program is not None and loaded.program.tops and served.may_overwrite(self._beside(pin)):
+            loaded = self._pinned[pin] = self._load(pin, False, loaded.body, is_apart=True)
+            served = served_of(loaded.call) or served
         for other in self._pinned.values():  # functions of one module may share their `setup`
             is_alike = (other.program, other.run) == (loaded.program, loaded.run) and all(
                 other.variables.get(name, value) == value for name, value in loaded.variables.items()
@@ -257,6 +260,17 @@ class Functions:
                 served.set_up()
         finally:
             self.loading_since = self._setup_since = None
+
+    def _beside(self, pin: str) -> list[Served]:
+        """Return those in a pin's modules that have a `setup`, and are of other programs or are its other
+        versions."""
+        own, name = self._pinned[pin], function_of_pin(pin)
+        return [
+            served
+            for each, other in self._pinned.items()
+            if each != pin and other.program is own.program and (served := served_of(other.call))
+            if served.setup and (other.run != own.run or function_of_pin(each) == name)
+        ]
 
     def unpin(self, name: str, *, is_idle: bool = False) -> None:
         """If no function runs (`is_idle`), the memory of a `setup` is free afterwards."""
@@ -290,7 +304,8 @@ class Functions:
         elif name in self._others:
             del self._others[name]
 
-    def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
+    def _load(self, name: str, is_busy: bool, body: bytes = b"", *, is_apart: bool = False) -> _Loaded:
+        """A function that `is_apart` gets a copy of its program's modules for itself."""
         has_setup, name = bool(function_of_pin(name)), function_of_pin(name) or name
         if not body:
             lattice = self._read(PREFIX + name)
@@ -307,7 +322,8 @@ class Functions:
             run = variables.pop(RUN, b"").decode()
             program = None if programs is None else programs.of(value, run)
             if programs is not None and program is not None:
-                program = programs.for_setup(program) if has_setup else programs.for_function(program)
+                shared = programs.for_setup if has_setup else programs.for_function
+                program = LoadedProgram(program.files, program.folder) if is_apart else shared(program)
             if programs is not None and not programs.is_in(program, variables):
                 if is_busy:
                     return _Loaded(body, None, program, library=library)

@@ -8,15 +8,17 @@ import shutil
 import sys
 import threading
 import zipfile
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from ray_sched.code import sources, variables
 from ray_sched.code.function_code import RUN
-from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
+from ray_sched.core.catalog.function_settings import FunctionSettings, pin_name, private_name
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.requests import RunRequest, run_header
@@ -24,6 +26,7 @@ from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.executor.run.calling import served_of
 from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
@@ -207,6 +210,52 @@ def test_after_a_setup_all_functions_of_equal_files_have_its_modules(
         programs.for_setup(programs.current)
     second = functions.get("second")
     assert (second.__globals__ is first.__globals__) == has_set_up and second() == 2
+
+
+MODEL = "state = {}\ndef load(n=5): state['n'] = n\ndef read(): return state['n']"
+
+
+def served_by(bench: Bench, functions: Functions, name: str, run: str, setup: str) -> Callable[[], Any]:
+    """Let a program register a function of `MODEL` with a `setup`, and pin it."""
+    archive, manifest = io.BytesIO(), sources.Manifest("", {"its_model": "/", "its_main": "/"}, [], "")
+    main = [
+        "from functools import partial",
+        "from its_model import load, read",
+        "from ray_sched.client.functions import plain",
+        "from ray_sched.code.served import FunctionSettings, Served",
+        "def make(setup): return plain(Served(read, eval(setup), FunctionSettings(replicas=1)))",
+    ]
+    with zipfile.ZipFile(archive, "w") as files:
+        files.writestr(sources.MANIFEST, json.dumps(manifest._asdict()))
+        files.writestr("its_model.py", MODEL)
+        files.writestr("its_main.py", "\n".join(main))
+    value = cb.Value(named=f"cits_main\nmake\n(V{setup}\ntR.".encode(), sources=archive.getvalue())
+    value.variables.add(name=RUN, value=run.encode())
+    bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
+    functions.set_up(
+        pin := pin_name(name, FunctionSettings(replicas=1, version=zlib.crc32(setup.encode()))), nullcontext()
+    )
+    return lambda: served_of(functions.get(pin)).__wrapped__
+
+
+@pytest.mark.parametrize(("name", "run"), [("other", "second run"), ("model", "first run")])
+@pytest.mark.parametrize("setup", ["partial(load, 5)", "lambda: load(5)", "load"])
+def test_another_setup_does_not_overwrite_a_model_that_serves(
+    bench: Bench, programs: LoadedPrograms, name: str, run: str, setup: str
+) -> None:
+    functions = Functions(bench.kvs.get, None, programs)
+    first = served_by(bench, functions, "model", "first run", "partial(load, 2)")
+    second = served_by(bench, functions, name, run, setup)
+    assert (first()(), second()()) == (2, 5)
+
+
+@pytest.mark.parametrize("setup", ["partial(load, 5)", "lambda: load(5)", "load"])
+def test_the_same_setup_of_another_program_runs_in_the_same_modules(
+    bench: Bench, programs: LoadedPrograms, setup: str
+) -> None:
+    functions = Functions(bench.kvs.get, None, programs)
+    first, second = (served_by(bench, functions, name, name, setup) for name in ("first", "second"))
+    assert first() is second()
 
 
 def test_each_function_has_the_variables_with_which_it_was_registered(
