@@ -12,6 +12,7 @@ import contextlib
 import logging
 import re
 import threading
+import time
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
@@ -30,7 +31,7 @@ from ray_sched.core.catalog.function_settings import (
     to_stored,
 )
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
-from ray_sched.core.catalog.releases import DEPLOYED
+from ray_sched.core.catalog.releases import DEPLOYED, WITHDRAWN
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
@@ -124,6 +125,8 @@ class CatalogStore:
             self.set_kind(name, "")
         if name in self.settings():
             self.set_settings(name, NO_SETTINGS)
+        if self.is_deployed(name):
+            self._kvs.put_bytes(WITHDRAWN + name, repr(time.time()).encode())
         for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED):
             self._kvs.remove(prefix + name)
 

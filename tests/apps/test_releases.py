@@ -145,6 +145,17 @@ def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
     assert client.function("work.version")().result() == "2"
 
 
+def test_a_running_program_does_not_bring_a_removed_function_back(project: Project, client: Client) -> None:
+    deploy(client, 1)
+    program = """
+import ray_sched, work
+ray_sched.connect().remove("work")
+print(type(work.version().exception()).__name__)
+"""
+    project.write({"old.py": program})
+    assert project.run("old.py") == "FunctionNotFoundError\n"
+
+
 def test_a_registered_function_can_be_removed(client: Client) -> None:
     client.function(abs, name="gone")
     by_name = ray_sched.RemoteFunction(client, "gone")

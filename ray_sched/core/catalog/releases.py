@@ -28,6 +28,8 @@ FILES: Final = "ray_sched/releases/files/"
 """The beginning of the keys of source files."""
 UPLOADS: Final = "ray_sched/releases/upload/"
 """The same for those that a client has written for a request. They expire."""
+WITHDRAWN: Final = "ray_sched/withdrawn/"
+"""The beginning of the keys that say when a function was last taken out of an app, in Unix seconds."""
 DEPLOYED: Final = "ray_sched/deployed/"
 """The beginning of the keys that mark deployed functions, before a function's name."""
 KEPT: Final = 5
