@@ -48,7 +48,7 @@ from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
 from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.core.catalog.releases import DEPLOYED, WITHDRAWN
+from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, RefusedError, TimedOutError
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
@@ -392,7 +392,7 @@ def _is_deployed(client: Session, name: str) -> bool:
     """Return True also if it was deployed while this program ran: its code belongs into the app."""
     if name in declarations.deployed or client.kvs.get_bytes(DEPLOYED + name):
         return True
-    return float(client.kvs.get_bytes(WITHDRAWN + name) or 0) >= _BEGAN_AT
+    return float(client.kvs.get_bytes(REMOVED + name) or 0) >= _BEGAN_AT
 
 
 @contextlib.contextmanager

@@ -544,7 +544,7 @@ class Catalog:
     def _add_indexed_functions(self) -> None:
         """The index still has the names of functions that were removed."""
         new = [name for name in self._store.functions() if not self._registry.has_function(name)]
-        self._add_functions(self._store.stored_functions(new))
+        self._add_functions(self._store.without_removed(new))
 
     def _add_functions(self, functions: Sequence[str]) -> None:
         """Take in functions that the store has."""

@@ -31,7 +31,7 @@ from ray_sched.core.catalog.function_settings import (
     to_stored,
 )
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
-from ray_sched.core.catalog.releases import DEPLOYED, WITHDRAWN
+from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
@@ -125,8 +125,7 @@ class CatalogStore:
             self.set_kind(name, "")
         if name in self.settings():
             self.set_settings(name, NO_SETTINGS)
-        if self.is_deployed(name):
-            self._kvs.put_bytes(WITHDRAWN + name, repr(time.time()).encode())
+        self._kvs.put_bytes(REMOVED + name, repr(time.time() if self.is_deployed(name) else 0).encode())
         for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED):
             self._kvs.remove(prefix + name)
 
@@ -207,11 +206,20 @@ class CatalogStore:
         return [name.removeprefix(FUNCTIONS) for name in names if name.startswith(FUNCTIONS)]
 
     def stored_functions(self, names: Collection[str]) -> list[str]:
-        keys = [FUNCTIONS + name for name in names]
+        return self._with_key(FUNCTIONS, names)
+
+    def without_removed(self, names: Collection[str]) -> list[str]:
+        """Return the names of the index that count. Other schedulers may write one before its function."""
+        marked = self._with_key(REMOVED, names)
+        removed = {*marked}.difference(self.stored_functions(marked))
+        return [name for name in names if name not in removed]
+
+    def _with_key(self, prefix: str, names: Collection[str]) -> list[str]:
+        keys = [prefix + name for name in names]
         parts = (
             keys[start : start + SIGNATURES_AT_ONCE] for start in range(0, len(keys), SIGNATURES_AT_ONCE)
         )
-        return [key.removeprefix(FUNCTIONS) for part in parts for key in self._kvs.existing(part)]
+        return [key.removeprefix(prefix) for part in parts for key in self._kvs.existing(part)]
 
     def has_function(self, name: str) -> bool:
         return FUNCTIONS + name != FUNCTION_INDEX and bool(self.stored_functions([name]))
