@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 import textwrap
 from collections import Counter
 from typing import Any, NamedTuple
@@ -238,6 +239,13 @@ def test_the_simulation_finds_a_bug(monkeypatch: pytest.MonkeyPatch, bug: Bug) -
     changed: dict[str, Any] = {}
     exec(source.replace(bug.right, bug.wrong), vars(inspect.getmodule(bug.owner)), changed)
     monkeypatch.setattr(bug.owner, bug.method, changed[bug.method])
-    with pytest.raises(AssertionError, match=bug.rule):
-        for seed in range(1, 1 + USUAL_SEEDS):
-            simulate(seed, features=bug.features)
+    assert any(re.search(bug.rule, violation(seed, bug.features)) for seed in range(1, 1 + USUAL_SEEDS))
+
+
+def violation(seed: int, features: Features) -> str:
+    """A bug may break several rules, and each run stops at the first."""
+    try:
+        simulate(seed, features=features)
+    except AssertionError as error:
+        return str(error)
+    return ""

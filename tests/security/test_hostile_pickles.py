@@ -67,7 +67,7 @@ def send_typed(bait: Bait, pusher: Pusher) -> None:
         message_types.CONFIRMATION: with_bait(pb.Confirmation(**caller), bait),
         message_types.LOOKUP: with_bait(pb.Lookup(**caller), bait),
     }
-    status = internal.ThreadStatus(ip=NOWHERE, tid=2, running=True, session=7)
+    status = internal.ThreadStatus(ip=NOWHERE, tid=2, running=True, session=7, wants_receipt=True)
     with (
         zmq.Context() as context,
         context.socket(zmq.REQ) as client,
@@ -77,6 +77,7 @@ def send_typed(bait: Bait, pusher: Pusher) -> None:
         executor.bind(ports.tcp(NOWHERE, ports.CLASSIC.call + status.tid))
         client.connect(ports.tcp(HOST, ports.FUNCTION_CALL))
         pusher.push(ports.tcp(HOST, ports.STATUS), status.SerializeToString())
+        executor.recv_multipart()  # the group knows the executor, and so takes the calls
         for message_type, bodies in requests.items():
             for body in bodies:
                 client.send_multipart([body, message_type])

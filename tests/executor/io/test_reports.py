@@ -52,7 +52,8 @@ def test_calls_run_while_the_disk_is_full_and_the_journal_is_written_again_later
     with monkeypatch.context() as full:
         full.setattr(os, "posix_fallocate", no_room)
         for _ in range(3):
-            assert len(bench.ingress.result(bench.ingress.run("large"))) == MAX_SAVED_BYTES // 2
+            run = bench.ingress.run("large", reply_to="tcp://127.0.0.1:9")  # so the result is in the status
+            assert len(bench.ingress.result(run)) == MAX_SAVED_BYTES // 2
         assert "All calls of this process fail if it dies" in caplog.text
         assert not [*read(journal.read_bytes())]
     eventually(lambda: [*read(journal.read_bytes())], "the journal has records again")
