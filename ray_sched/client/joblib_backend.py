@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager
+from threading import Thread
 from typing import Any, Final
 
 from joblib.parallel import ParallelBackendBase, parallel_config, register_parallel_backend
@@ -36,7 +37,8 @@ class Backend(ParallelBackendBase):  # type: ignore[misc]
         assert self._client is not None
         future = self._client.submit(applying(item[0] for item in getattr(batch, "items", ())), batch)
         if callback is not None:
-            future.add_done_callback(callback)
+            # It waits for a lock that joblib holds during `submit`, which needs the thread that receives.
+            future.add_done_callback(lambda done: Thread(target=callback, args=[done], daemon=True).start())
         return future
 
     apply_async = submit
