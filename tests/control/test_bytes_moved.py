@@ -22,6 +22,7 @@ import pytest
 
 import ray_sched
 from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import LONG_CALL_S, ONCE, RESULTS
 from ray_sched.executor.executor_server import ExecutorServer
@@ -74,10 +75,12 @@ class Machine:
         settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
         settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
         config = Config(host=HOST).replace(**settings)
-        stack.enter_context(group(config))
+        policy = stack.enter_context(group(config))[names.POLICY]
         executor = ExecutorServer(config, 0)
         executor.start()
         stack.callback(executor.stop)
+        # Until then, the client would expect original executors, and send futures' values itself.
+        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
         self.client = client = stack.enter_context(contextlib.closing(ray_sched.connect(HOST)))
         self.kvs = stack.enter_context(KvsClient(HOST, HOST))
         self.make = client.function(lambda pause_s=0.0: time.sleep(pause_s) or np.ones(SIZE // 8))
