@@ -111,6 +111,33 @@ class DeadlockError(RaySchedError, RuntimeError):
     """A function waits for a call that cannot start before it ends, because both have the same lock."""
 
 
+class Retry(RaySchedError):
+    """A function raises this to end its attempt, and to have another one, whatever `retry_on` says.
+
+    That takes one of the call's `retries`. If none is left, the call fails with this error.
+
+    Args:
+        reason: The error of this attempt, as lists of jobs show it.
+        after_s: The seconds until the next attempt. Default: as after other errors.
+
+    Example:
+        ```python
+        @ray_sched.function(retries=10)
+        def fetch(url: str) -> str:
+            raise ray_sched.Retry("too many requests", after_s=120)
+        ```
+    """
+
+    after_s: float | None = None
+
+    def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
+        is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)
+        if after_s is not None and not (is_number and 0 <= after_s <= 1e9):
+            raise BadMessageError(f"after_s = {after_s!r} is not allowed: give seconds, from 0 to a billion")
+        super().__init__(reason or "the function asks for another attempt, which takes one of its `retries`")
+        self.after_s = after_s
+
+
 class NoResourcesError(RefusedError):
     """No executor can take the request now. A later try may succeed."""
 

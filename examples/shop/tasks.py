@@ -8,7 +8,7 @@ import ray_sched
 PRICES = {"apples": 3, "bread": 2}
 
 
-@ray_sched.function(retries=5, retry_on=ConnectionError)
+@ray_sched.function(retries=5, retry_on=ConnectionError, retry_delay_s=10)
 def charge(order: str, article: str) -> int:
     """Take the money, and then confirm the order. An unknown article gives a failed job."""
     price = PRICES[article]
@@ -18,7 +18,7 @@ def charge(order: str, article: str) -> int:
     return price
 
 
-@ray_sched.function(retries=20)
+@ray_sched.function(retries=20, retry_delay_s=(10, 3600))
 def send_mail(order: str, text: str) -> None:
     print(f"Mail for order {order}: {text}")  # `ray-sched logs` shows it
 

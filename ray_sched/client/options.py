@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
-from ray_sched.client.calls.option_values import Errors, Flag, Name, Number, Time, Values
+from ray_sched.client.calls.option_values import Errors, Flag, Name, Number, Span, Time, Values
 from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
@@ -23,7 +23,7 @@ T = TypeVar("T")
 OF_FUNCTIONS: Final = "ray_sched/options/"
 """With a name: the key of the `CallOptions` that `@ray_sched.function` has given that function."""
 
-MAX_DELAY_S: Final = 1e9
+_SECONDS: Final = Number(0, 1e9, "give seconds, from 0 to a billion")
 
 
 class Where(enum.Flag):
@@ -57,6 +57,7 @@ class Changes(TypedDict, total=False):
 
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    retry_delay_s: float | tuple[float, float] | None
     time_limit_s: float | None
     priority: int
     key: str | None
@@ -80,8 +81,8 @@ class Options:
         Number(0, 2**32 - 1, "give a whole number, 0 or more", is_whole=True, caps=True),
         "retries",
         Where.ALL,
-        "How often a call is repeated after an error or the death of its executor. The pauses grow from "
-        "about 0.1 s to 10 s, for a job to an hour. A DAG is repeated as a whole.",
+        "How often a call is repeated after an error or the death of its executor. A DAG is repeated as "
+        "a whole.",
     )
     retry_on: tuple[type[BaseException], ...] = _option(
         (Exception,),
@@ -89,6 +90,15 @@ class Options:
         "retry_on",
         Where.DASK | Where.BY_NAME,
         "The errors after which it is repeated. Default: all.",
+    )
+    retry_delay_s: tuple[float, ...] | None = _option(
+        None,
+        Span(_SECONDS, "give the seconds of the first pause, or (first, longest), from 0 to a billion"),
+        "retry_delay_s",
+        Where.ALL,
+        "The seconds of the first pause between attempts, or those of the first and the longest. The pauses "
+        "[double, and vary](#pauses-between-attempts). Default: from about 0.1 s to 10 s, for a job to an "
+        "hour.",
     )
     time_limit_s: float | None = _option(
         None,
@@ -131,7 +141,7 @@ class Options:
     )
     delay_s: float | None = _option(
         None,
-        Number(0, MAX_DELAY_S, "give seconds, from 0 to a billion"),
+        _SECONDS,
         "delay_s",
         Where.HTTP,
         "The call is a job that starts after these seconds.",

@@ -19,6 +19,7 @@ from ray_sched.core.calls.programs import is_program
 from ray_sched.core.calls.states import Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.owner.accepting import Refusals
+from ray_sched.core.owner.option_checks import check_options
 from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
@@ -46,7 +47,6 @@ from ray_sched.wire.sockets import check_response_address
 log = logging.getLogger(__name__)
 
 SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
-MAX_DELAY_S: Final = 100 * 365 * 86_400
 MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
 """Clients of 0.2 add it to a function's name for several items of a map."""
 ONE_BY_ONE: Final = dumps(([], {}, None))
@@ -302,7 +302,7 @@ class CallRequests:
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
             if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
                 check_texts(fields, self._max_name_bytes)
-            _check_delay(fields.options)
+            check_options(fields.options)
             if header.caller:
                 self._check_caller(header.caller, header.reply_to)
             elif address := header.reply_to or fields.response_address:
@@ -340,11 +340,3 @@ class CallRequests:
             response.refused.add(response_id=id).MergeFromString(reply.body)
             response.reasons.append(reply.reason)
         return response.SerializeToString()
-
-
-def _check_delay(options: pb.CallOptions) -> None:
-    delay_s, at = options.delay_s, options.at_unix_s
-    if (delay_s or at) and not options.detached:
-        raise BadMessageError("only a job may have a delay or a time: add the option `detached`")
-    if not (0 <= delay_s <= MAX_DELAY_S and abs(at) <= 3 * MAX_DELAY_S):
-        raise BadMessageError("a job's delay has to be between 0 and 100 years, and its time before 2270")

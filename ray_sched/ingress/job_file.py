@@ -310,9 +310,10 @@ class JobFile:
 
     def ahead_of(self, unix_s: float) -> Iterator[Row]:
         """Yield the rows that have ended after a time, or are shelved until after it. Of their bytes they
-        have only the header."""
+        have only the header, and the answer while they wait."""
+        answer = "CASE WHEN ended_at THEN x'' ELSE answer END"
         sql = (
-            f"SELECT {', '.join(Row._fields[:-4])}, x'', x'', header, x'' FROM jobs "
+            f"SELECT {', '.join(Row._fields[:-4])}, {answer}, x'', header, x'' FROM jobs "
             "WHERE ended_at > ?1 OR (state = 'waiting' AND is_shelved AND due_at > ?1)"
         )
         with self._as_kvs_error(), contextlib.closing(self._lister.execute(sql, (unix_s,))) as found:

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 from starlette.applications import Starlette
+from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response, StreamingResponse
@@ -366,11 +367,20 @@ def _options(request: Request, declared: Options) -> Options:
         if not 0 < len(key) <= MAX_KEY:
             raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
     query = request.query_params
-    given = {name: _option(query[name], name, each) for name, each in CALL_OPTIONS.items() if name in query}
-    return replace(declared, key=key, **given) if given or key else declared
+    given = {name: _option(query, name, each) for name, each in CALL_OPTIONS.items() if name in query}
+    try:
+        return replace(declared, key=key, **given) if given or key else declared
+    except BadMessageError as error:
+        raise ProblemError(422, str(error)) from None
 
 
-def _option(text: str, name: str, schema: Mapping[str, Any]) -> Any:
+def _option(query: QueryParams, name: str, schema: Mapping[str, Any]) -> Any:
+    if schema["type"] != "array":
+        return _item(query[name], name, schema)
+    return [_item(text, name, schema["items"]) for text in ",".join(query.getlist(name)).split(",")]
+
+
+def _item(text: str, name: str, schema: Mapping[str, Any]) -> Any:
     if schema["type"] != "string":
         return _number(text, name, schema["minimum"], schema["maximum"], schema["type"] == "integer")
     if not 0 < len(text) <= MAX_KEY:

@@ -100,7 +100,7 @@ class Function(_message.Message):
     def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class RemoteError(_message.Message):
-    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name")
+    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "retry_after_s")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RAISED: _ClassVar[RemoteError.Cause]
@@ -128,6 +128,7 @@ class RemoteError(_message.Message):
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
     INPUT_ID_FIELD_NUMBER: _ClassVar[int]
     INPUT_NAME_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_S_FIELD_NUMBER: _ClassVar[int]
     cause: RemoteError.Cause
     pickled: bytes
     traceback: str
@@ -135,7 +136,8 @@ class RemoteError(_message.Message):
     is_final: bool
     input_id: str
     input_name: str
-    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ...) -> None: ...
+    retry_after_s: float
+    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., retry_after_s: _Optional[float] = ...) -> None: ...
 
 class BlobRef(_message.Message):
     __slots__ = ("name", "size", "machines", "origins", "key")

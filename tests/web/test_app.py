@@ -146,6 +146,8 @@ def test_the_token_in_the_url_sets_a_cookie() -> None:
         ("POST", "/functions/f?timeout_s=nan", 422),
         ("POST", "/functions/f?retries=-1", 422),
         ("POST", "/functions/f?retries=1.5", 422),
+        ("POST", "/functions/f?retry_delay_s=9,1", 422),
+        ("POST", "/functions/f?retry_delay_s=1,x", 422),
         ("POST", "/functions/f?priority=high", 422),
         ("POST", "/dags/d?time_limit_s=0", 422),
         ("GET", "/calls/nothing", 404),
@@ -171,8 +173,8 @@ def test_bodies_are_limited_and_checked() -> None:
 
 
 def test_parameters_and_a_header_are_the_options_of_a_call() -> None:
-    path = "/functions/f?retries=2&priority=-1&time_limit_s=0.5"
-    expected = Options(retries=2, priority=-1, time_limit_s=0.5, key="k")
+    path = "/functions/f?retries=2&priority=-1&time_limit_s=0.5&retry_delay_s=1,9"
+    expected = Options(retries=2, priority=-1, time_limit_s=0.5, key="k", retry_delay_s=(1.0, 9.0))
     for key in "k", '"k"':
         assert request("POST", path, {**TOKEN, "Idempotency-Key": key}).headers["options"] == repr(expected)
     for key in "", '""', "k" * 256:

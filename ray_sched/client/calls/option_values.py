@@ -63,6 +63,27 @@ class Number(Values):
 
 
 @dataclass(frozen=True)
+class Span(Values):
+    """A number, or a pair of a number and one that is not lower. It is kept as a tuple of one or two."""
+
+    number: Number
+    advice: str
+
+    def allows(self, value: Any) -> bool:
+        numbers = [*self.normal(value)]
+        return len(numbers) in (1, 2) and all(map(self.number.allows, numbers)) and numbers[0] <= numbers[-1]
+
+    def normal(self, value: Any) -> Any:
+        return tuple(value) if isinstance(value, (tuple, list)) else (value,)
+
+    def from_wire(self, value: Any) -> Any:
+        return tuple(value)
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "array", "items": self.number.schema(), "minItems": 1, "maxItems": 2}
+
+
+@dataclass(frozen=True)
 class Name(Values):
     advice: str = "give a string that is not empty"
 

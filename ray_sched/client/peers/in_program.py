@@ -19,7 +19,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.owner.attempts import pause_s
-from ray_sched.errors import ExecutionError, RefusedError
+from ray_sched.errors import ExecutionError, RefusedError, Retry
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import from_value
@@ -72,7 +72,9 @@ def retry(sender: Sender, call: OpenCall, value: cb.Value, refused: RefusedError
     if has_own_key or not may_retry(call, value, refused):
         return False
     call.failures += 1
-    sender.send_later(call, pause_s(call.failures, random), is_new=True)
+    is_asked = value.error.HasField("retry_after_s")
+    after_s = value.error.retry_after_s if is_asked else pause_s(call.failures, random)
+    sender.send_later(call, after_s, is_new=True)
     return True
 
 
@@ -87,4 +89,4 @@ def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
         return False
     if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
         return cause == cb.RemoteError.EXECUTOR_DIED
-    return isinstance(error_of(value, refused, call.future.what, ""), call.options.retry_on)
+    return isinstance(error_of(value, refused, call.future.what, ""), (*call.options.retry_on, Retry))

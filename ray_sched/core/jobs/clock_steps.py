@@ -38,7 +38,7 @@ def deadlines(rows: Iterable[Row], unix_s: float, now: float) -> list[Deadline]:
             whole_s = max(row.expires_at - row.ended_at, REMEMBERED_S if row.key_scope else 0.0)
             ahead_s = row.ended_at - unix_s
         else:
-            whole_s = longest_pause_s(header_of(row.header), row.attempts)
+            whole_s = longest_pause_s(row, header_of(row.header))
             ahead_s = row.due_at - unix_s - whole_s
         if ahead_s > STEP_S:
             found.append(Deadline(now + whole_s, row.id, row.due_at, row.ended_at))

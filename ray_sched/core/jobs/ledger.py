@@ -44,7 +44,12 @@ from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Commit, Row, Rows
-from ray_sched.core.owner.attempts import NO_EXECUTOR_PAUSE_S, longest_job_pause_s
+from ray_sched.core.owner.attempts import (
+    NO_EXECUTOR_PAUSE_S,
+    asked_pause_s,
+    longest_job_pause_s,
+    naming_pause,
+)
 from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.rules import LimitSettings, Start
@@ -294,8 +299,10 @@ class Ledger:
         if self.owner.dag_runs.phase_of(call) == SENT:
             return _Progress(states.RUNNING, call.failures + 1, call.last_error)
         state = call.state
-        due_at = state.until if isinstance(state, Paused) and state.until > call.changed_at else None
-        return _Progress(states.WAITING, call.failures, call.last_error, due_at=due_at)
+        if not isinstance(state, Paused) or state.until <= call.changed_at:
+            return _Progress(states.WAITING, call.failures, call.last_error)
+        answer = naming_pause(state.until - call.changed_at) if call.failures else b""
+        return _Progress(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
 
     def _kept_s(self, header: Header, state: str) -> float:
         config = self._config
@@ -432,7 +439,7 @@ class Ledger:
         return call
 
     def _pause_of(self, row: Row, header: Header, now: float) -> Paused:
-        until = min(row.due_at - self.unix_s(0.0), now + longest_pause_s(header, row.attempts))
+        until = min(row.due_at - self.unix_s(0.0), now + longest_pause_s(row, header))
         return Paused(until, row.error if _failures_of(row) else None)
 
     def _load_due(self, now: float) -> None:
@@ -528,10 +535,11 @@ class Ledger:
         self._load_due(now)
 
 
-def longest_pause_s(header: Header, attempts: int) -> float:
+def longest_pause_s(row: Row, header: Header) -> float:
     """Return how long a call can have to wait for a time. If its row says more, the clock was set back."""
-    if attempts:
-        return max(longest_job_pause_s(attempts), NO_EXECUTOR_PAUSE_S)
+    if row.attempts:
+        named_s = asked_pause_s(row.answer)  # rows of earlier versions name none
+        return max(named_s or longest_job_pause_s(row.attempts), NO_EXECUTOR_PAUSE_S)
     return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
 
 

@@ -19,6 +19,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
+from ray_sched.core.owner.option_checks import check_options
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import jobs_pb2
@@ -58,6 +59,7 @@ class Schedules:
             raise BadMessageError("a schedule needs a name and a function")
         if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
             raise BadMessageError("the jobs of a schedule can have no key, delay, stream or files")
+        check_options(options)
         if options.limit:
             self._ledger.owner.rules.limit_named(options.limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:

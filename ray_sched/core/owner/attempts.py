@@ -4,17 +4,19 @@
 | --- | --- |
 | the function returns | ends with its result |
 | the function raises an error of `retry_on`, or reaches its time limit | is repeated, `retries` times |
+| the function raises `Retry`, which may name the pause | is repeated, `retries` times |
 | its executor is gone | is repeated, `retries` times |
 | memory has run out: it would end the next executor, too | fails |
 | it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
-all of its functions. The pauses between attempts grow from 0.1 s to 10 s, those of a job to an hour, and each
-varies by up to a half.
+all of its functions. The pauses between attempts double, and each varies by up to a half. They stay within
+`retry_delay_s`. Without it, they grow from about 0.1 s to 10 s, and those of a job to an hour.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -43,10 +45,11 @@ from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToPlace
+from ray_sched.core.owner.option_checks import is_delay
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.policies import Rng
-from ray_sched.errors import NoResourcesError, RaySchedError
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -67,6 +70,29 @@ NOT_SHARED: Final = "has arguments in shared memory that its executor cannot rea
 def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
     """Return the pause after so many failed attempts."""
     return _pause_s(failures, longest_s, rng.random())
+
+
+def chosen_pause_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
+    """The same for a call with that option."""
+    first_s = retry_delay_s[0]
+    longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_PAUSE_S, 2 * first_s)
+    usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
+    least_s, most_s = max(usual_s / 2, first_s), min(1.5 * usual_s, longest_s)
+    return least_s + (most_s - least_s) * rng.random()
+
+
+def asked_pause_s(answer: bytes) -> float | None:
+    """Return the pause that an error value names, if it does."""
+    with contextlib.suppress(BadMessageError):
+        error = parse(cb.Value, answer).error
+        if error.HasField("retry_after_s") and is_delay(error.retry_after_s):
+            return error.retry_after_s
+    return None
+
+
+def naming_pause(seconds: float) -> bytes:
+    """Return what to append to an error value, so that it names a pause."""
+    return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
 
 
 def longest_job_pause_s(failures: int) -> float:
@@ -170,7 +196,7 @@ class Attempts:
         header = call.header
         if kind == Outcome.MAY_RETRY and not header.is_step:
             if _has_attempts_left(call):
-                self._retry(call, error, now)
+                self._pauses.hold(call, RETRY, Paused(now + self._pause_s(call, answer), error), now)
                 return
             kind = Outcome.FAILED
         if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
@@ -178,10 +204,13 @@ class Attempts:
         is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
         self.end(call, Ended(kind, error), Result(answer, is_kept=is_long), now)
 
-    def _retry(self, call: Call, error: str, now: float) -> None:
-        longest_s = LONGEST_JOB_PAUSE_S if call.header.is_job else LONGEST_PAUSE_S
-        until = now + pause_s(call.failures + 1, self._rng, longest_s)
-        self._pauses.hold(call, RETRY, Paused(until, error), now)
+    def _pause_s(self, call: Call, answer: bytes) -> float:
+        header, failures = call.header, call.failures + 1
+        if (asked_s := asked_pause_s(answer)) is not None:
+            return asked_s
+        if header.options.retry_delay_s:
+            return chosen_pause_s(failures, self._rng, header.options.retry_delay_s)
+        return pause_s(failures, self._rng, LONGEST_JOB_PAUSE_S if header.is_job else LONGEST_PAUSE_S)
 
     # --- the call has not started, so no attempt counts ---
 

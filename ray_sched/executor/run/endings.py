@@ -19,7 +19,8 @@ from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
 from ray_sched.core.executing.run_log import RunLog
-from ray_sched.errors import ExecutionError, RaySchedError, TimeLimitError
+from ray_sched.core.owner.attempts import naming_pause
+from ray_sched.errors import ExecutionError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
@@ -302,6 +303,8 @@ class Endings:
                 traceback=traceback,
                 function=request.function,
             )
+            if isinstance(error, Retry) and isinstance(error.after_s, (int, float)):
+                value += naming_pause(error.after_s)
         return f"{name}: {message}", traceback, value
 
 
@@ -314,4 +317,5 @@ def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
     an ExecutionError, too."""
     allowed = request.header.options.retry_on
     classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
-    return pb.Outcome.MAY_RETRY if not allowed or not classes.isdisjoint(allowed) else pb.Outcome.FAILED
+    is_allowed = not allowed or not classes.isdisjoint(allowed) or issubclass(error, Retry)
+    return pb.Outcome.MAY_RETRY if is_allowed else pb.Outcome.FAILED

@@ -16,6 +16,7 @@ from ray_sched.core.calls.effects import Write
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.jobs.rows import Commit
+from ray_sched.core.owner.attempts import naming_pause
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.ingress import handler
 from ray_sched.ingress.handler import CallHandler, Files
@@ -244,9 +245,10 @@ class Head(Ignore):
     def finish_all(self) -> list[str]:
         return [*iter(lambda: self.finish() if self.running else None, None)]
 
-    def fail(self) -> None:
+    def fail(self, after_s: float | None = None) -> None:
         assert self.node
         error = failure("ValueError: no", traceback="line 17")
+        error += b"" if after_s is None else naming_pause(after_s)
         outcome = pb.Outcome(kind=pb.Outcome.MAY_RETRY, value=error, error="ValueError: no")
         self.node.outcomes.end(self.node.open[0], outcome)
         self.settle()
