@@ -363,6 +363,13 @@ class Content:
         self.whole = content[: starts[-1] + sizes[-1]]
         """The file may be longer, if it was a spare file."""
 
+    @classmethod
+    def of_part(cls, part: bytes) -> Content:
+        """Return a content with one part, without a copy of it. It has no `whole`."""
+        content = cls.__new__(cls)
+        content.note, content.parts = 0, [memoryview(part)]
+        return content
+
     def load(self) -> Any:
         """Return the object. Raises what unpickling raises."""
         body, *buffers = self.parts

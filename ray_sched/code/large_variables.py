@@ -10,6 +10,7 @@ import pickle
 from collections import deque
 from typing import Any, Final, NamedTuple
 
+from ray_sched.blobs.reader import Kind, NowhereError, Ref
 from ray_sched.blobs.shared_files import digest
 from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK
 from ray_sched.errors import FunctionNotFoundError
@@ -79,9 +80,15 @@ def _piece(view: memoryview) -> Piece:
 
 
 def _assembled(pieces: list[bytes | str], buffers: list[str]) -> Any:
-    read = nesting.home and nesting.home.read_piece
-    if not read:
-        raise FunctionNotFoundError("only executors can load a function with large variables")
-    whole = b"".join(read(FUNCTIONS + piece) if isinstance(piece, str) else piece for piece in pieces)
-    contents = [memoryview(read(FUNCTIONS + name)) for name in buffers]
+    whole = b"".join(_read(piece) if isinstance(piece, str) else piece for piece in pieces)
+    contents = [*map(_read, buffers)]
     return unpickling.load(whole, [bytearray(each) if each.readonly else each for each in contents])
+
+
+def _read(name: str) -> memoryview:
+    if nesting.home is None or nesting.home.open is None:
+        raise FunctionNotFoundError("only executors can load a function with large variables")
+    try:
+        return nesting.home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[0]
+    except NowhereError:
+        raise FunctionNotFoundError("a large variable of the function has expired") from None

@@ -188,7 +188,7 @@ class Components:
             self.receiver.take_messages,
         )
         self._home = nesting.home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open_variable
+            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None

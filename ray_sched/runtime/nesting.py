@@ -15,11 +15,15 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
+
+if TYPE_CHECKING:
+    from ray_sched.blobs.reader import Ref
+    from ray_sched.blobs.shared_files import Content
 
 T = TypeVar("T")
 
@@ -36,8 +40,8 @@ class Home(NamedTuple):
     keys: Keys | None
     read: Callable[[str], Any] | None = None
     """Returns the value of a key. Raises KeyMissingError."""
-    read_piece: Callable[[str], bytes | memoryview] | None = None
-    """The same for `large_variables.py`."""
+    open: Callable[[Ref], Content] | None = None
+    """Returns a large value. Raises OSError."""
 
 
 home: Home | None = None

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
+from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
@@ -72,9 +73,9 @@ class LargeResults:
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._fetcher = Fetcher(None)
-        self._unreachable: dict[str, float] = {}
         self._folders: dict[str, ResultFolder] = {}
         """Those of this machine. While this process has their locks, they outlive the group."""
+        self._reader = Reader(self._fetcher, lambda: [*self._folders.values()], avoid_s=UNREACHABLE_S)
         self._released: list[str] = []
         self._unread: set[str] | None = None
         """After `close`: the results that the scheduler still keeps."""
@@ -118,31 +119,20 @@ class LargeResults:
     def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""
         if os.getpid() != self._pid:
-            if (content := self._local(ref)) is None:
+            if (content := self._open(ref, may_connect=False)) is None:
                 raise NotRunningError(
                     "the call was made before a fork: only the parent process gets its result"
                 )
             return content
-        return self._local(ref) or self._fetched(ref) or self._located(id, ref)
+        return self._open(ref, self._may_connect) or self._located(id, ref)
 
-    def _local(self, ref: cb.BlobRef) -> Content | None:
-        for folder in [*self._folders.values()]:
-            with contextlib.suppress(OSError):
-                return folder.content_of(ref.name)
-        return None
-
-    def _fetched(self, ref: cb.BlobRef) -> Content | None:
-        now = time.monotonic()
-        self._unreachable = {origin: until for origin, until in self._unreachable.items() if until > now}
-        for origin in ref.origins[:1] if self._may_connect else ():
-            try:
-                if origin not in self._unreachable:
-                    return self._fetcher.read(origin, ref.name)
-            except FileNotFoundError:
-                pass
-            except OSError:
-                self._unreachable[origin] = now + UNREACHABLE_S
-        return None
+    def _open(self, ref: cb.BlobRef, may_connect: bool, store: Store = no_store) -> Content | None:
+        """Only one machine is asked: if a program cannot connect to that one, it usually reaches none."""
+        places = Ref.of_result(ref)._replace(origins=ref.origins[:1] if may_connect else ())
+        try:
+            return self._reader.open(places, store)
+        except NowhereError:
+            return None
 
     def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Ask the scheduler where a result is, until it can be read there."""
@@ -163,10 +153,8 @@ class LargeResults:
                 if not answer_forms.is_blob(reply[0]):
                     return stored_or(reply[0], id, kvs)
                 ref = answer_forms.blob_in(reply[0])
-                if (content := self._local(ref) or self._fetched(ref)) is not None:
+                if (content := self._open(ref, self._may_connect, kvs.get_bytes)) is not None:
                     return content
-                if ref.key and (stored := kvs.get_bytes(ref.key)) is not None:
-                    return Content(bytearray(stored))
                 unreachable = ref.key or ref.name
 
     @contextlib.contextmanager

@@ -9,6 +9,7 @@ from itertools import repeat
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import Ref
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.requests import RunRequest
@@ -158,7 +159,7 @@ class ArgumentReader:
             return partial(loads, answer)
         if answer_forms.is_blob(answer):
             try:
-                content = self._blobs.open(answer_forms.blob_in(answer))
+                content = self._blobs.open(Ref.of_result(answer_forms.blob_in(answer)))
             except OSError as error:
                 raise NoInputError(id, b"" if isinstance(error, TimedOutError) else answer) from error
             self._files.append(content)
@@ -198,20 +199,23 @@ class ArgumentReader:
 
     def _check_files(self, request: RunRequest) -> None:
         """Open the files of all functions of a chain, so that none is missing after the first one has run."""
-        origin = request.header.fields.origin
-        names = {value.shared for each in request.all_arguments() for value in each.values if value.shared}
-        request.files = {name: self._content(origin, name) for name in names}
+        values = [value for each in request.all_arguments() for value in each.values if value.shared]
+        request.files = {value.shared: self._content(value, request) for value in values}
 
     def _file(self, value: cb.Value, request: RunRequest) -> Any:
-        content = request.files.get(value.shared) or self._content(request.header.fields.origin, value.shared)
+        content = request.files.get(value.shared) or self._content(value, request)
+        if value.type != cb.DEFAULT:  # only a pickle is read in place
+            return from_value(cb.Value(type=value.type, body=bytes(content.parts[0])))
         argument = content.load()
         content.map_ahead()
         self._files.append(content)
         return argument
 
-    def _content(self, origin: str, name: str) -> shared_files.Content:
+    def _content(self, value: cb.Value, request: RunRequest) -> shared_files.Content:
         try:
-            return self._blobs.open_argument(origin, name)
+            return self._blobs.open(Ref.of_argument(value, request.header.fields.origin))
+        except TimedOutError as error:  # the store is away
+            raise NoInputError(value.shared, b"") from error
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 

@@ -1,16 +1,13 @@
 """An executor's part in the large values of its machine: it writes, fetches, serves and removes them.
 
-A reader looks on this machine, else asks a machine or a program that has the value, else the store. It leaves
-a file for the next reader. If there is no room for that, it has the value in its own memory.
-
-The Ingress decides how long results stay: see `core/calls/blobs.py`.
+The copy of a result goes to the machine's folder, and the Ingress decides how long it stays: see
+`core/calls/blobs.py`. Copies of other values go to the machine's cache.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import random
 import threading
 from collections import deque
@@ -20,12 +17,12 @@ from typing import Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
 from ray_sched.core.calls.blobs import BLOBS, STORED_S
-from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import FunctionNotFoundError, KvsError, RaySchedError, TimedOutError
+from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
 from ray_sched.kvs.client import KvsClient
@@ -57,6 +54,7 @@ class MachineBlobs:
     ) -> None:
         self.cache = MachineCache(ip, config.executor.cache_bytes)
         self._fetcher = Fetcher(keys)
+        self._reader = Reader(self._fetcher, self._folders, self._make_copy)
         self._ip = ip
         self._kvs = kvs
         self._on_kept = on_kept
@@ -101,79 +99,39 @@ class MachineBlobs:
 
     # --- reading ---
 
-    def open(self, ref: cb.BlobRef) -> shared_files.Content:
-        """Return a result from this machine, else from another one, else from the store. Raises OSError."""
-        if not self.origin:  # there is no folder
-            return self._read(ref)
-        folder = self._folder()
-        with contextlib.suppress(FileNotFoundError):
-            return folder.content_of(ref.name)
-        with folder.fetching(ref.name):
-            with contextlib.suppress(FileNotFoundError):
-                return folder.content_of(ref.name)
-            for origin in [each for each in ref.origins if each != self.origin]:
-                with contextlib.suppress(OSError):
-                    folder.add(ref.name, ref.size, partial(self._copy, origin, ref.name))
+    def open(self, ref: Ref) -> shared_files.Content:
+        """As `Reader.open`."""
+        others = [each for each in ref.origins if each != self.origin]
+        return self._reader.open(ref._replace(origins=others), self._kvs.get_bytes)
+
+    def _folders(self) -> list[ResultFolder]:
+        return [self._folder()] if self.origin else []
+
+    def _make_copy(self, ref: Ref, write: Callable[[int], None]) -> shared_files.Content | None:
+        """Let one executor of this machine fetch a value, while the others wait."""
+        if ref.kind is Kind.VARIABLE:
+            return self.cache.constant(ref.name, write)
+        if ref.kind is Kind.ARGUMENT:
+            return self._copy_argument(ref, write) if ref.origins else None
+        for folder in self._folders():
+            with folder.fetching(ref.name):
+                with contextlib.suppress(FileNotFoundError):
                     return folder.content_of(ref.name)
-            content = self._read(cb.BlobRef(key=ref.key))
-            with contextlib.suppress(OSError):  # other calls may need it, too
-                folder.add(ref.name, ref.size, lambda file: shared_files.write_parts(file, content.parts))
-            return content
+                folder.add(ref.name, ref.size, write)
+                return folder.content_of(ref.name)
+        return None
 
-    def open_argument(self, origin: str, name: str) -> shared_files.Content:
-        """Return an argument from its program's file, else from the cache, else from the program at `origin`.
+    def _copy_argument(self, ref: Ref, write: Callable[[int], None]) -> shared_files.Content:
+        """Ask the program for hashes first: this machine may have got the same bytes for another call."""
 
-        Raises OSError, ValueError.
-        """
-        with contextlib.suppress(FileNotFoundError):
-            return shared_files.content_of(name)
-        ask = partial(self._fetcher.ask, origin)
-        sample, *unused = ask("sample", name).split()
-        copy = partial(self._copy, origin, name)
-        try:
-            return self.cache.constant(sample, copy, partial(ask, "whole", name), unused)
-        except (ConnectionError, TimeoutError):
-            raise
-        except OSError:  # the cache has no room
-            return self._fetcher.read(origin, name)
+        def ask(verb: str) -> str:
+            try:
+                return self._fetcher.ask(ref.origins[0], verb, ref.name)
+            except OSError as error:
+                raise NowhereError(ref.name) from error
 
-    def open_variable(self, key: str) -> bytes | memoryview:
-        """Return a large variable of functions from the cache, else from the store.
-
-        Raises FunctionNotFoundError.
-        """
-
-        def read() -> bytes:
-            content = self._kvs.get_bytes(key)
-            if content is None:
-                raise FunctionNotFoundError("a large variable of the function has expired")
-            return content
-
-        def write(file: int) -> None:
-            shared_files.write_parts(file, [memoryview(read())])
-
-        try:
-            return self.cache.constant(key.removeprefix(FUNCTIONS), write).parts[0]
-        except OSError:
-            return read()
-
-    def _copy(self, origin: str, name: str, file: int) -> None:
-        """Fetch a blob into an open file. Raises OSError."""
-
-        def write(chunk: memoryview, at: int, size: int) -> None:
-            while chunk:
-                written = os.pwrite(file, chunk, at)
-                chunk, at = chunk[written:], at + written
-
-        self._fetcher.get(origin, name, write)
-
-    def _read(self, ref: cb.BlobRef) -> shared_files.Content:
-        for origin in ref.origins:
-            with contextlib.suppress(OSError):
-                return self._fetcher.read(origin, ref.name)
-        if not ref.key or (stored := self._kvs.get_bytes(ref.key)) is None:
-            raise FileNotFoundError(ref.name)
-        return shared_files.Content(bytearray(stored))
+        sample, *unused = ask("sample").split()
+        return self.cache.constant(sample, write, partial(ask, "whole"), unused)
 
     # --- for the Ingress ---
 
@@ -225,7 +183,7 @@ class MachineBlobs:
         if name in self._written:
             return pb.KeptBlob(name=name)
         try:
-            content = bytes(self.open(write.blob).parts[0])
+            content = bytes(self.open(Ref.of_result(write.blob)).parts[0])
             if write.lattice_type:
                 lattice = parse_lattice(write.lattice_type, content)
             else:

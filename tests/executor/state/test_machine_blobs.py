@@ -1,13 +1,16 @@
-"""What an executor does with large results that are kept."""
+"""What an executor does with large values."""
 
 from __future__ import annotations
 
 import os
 import queue
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import Kind, NowhereError, Ref
+from ray_sched.blobs.transfers import BlobServer
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import SetLattice
 from ray_sched.serialization.values import dumps, loads
@@ -51,3 +54,32 @@ def test_a_repeated_write_undoes_no_later_one(bench: Bench) -> None:
 
         order.blob.name = "removed"
         assert write(order).is_missing
+
+
+@pytest.mark.parametrize("cache_bytes", [0, 2**30])
+def test_a_machine_fetches_equal_arguments_and_variables_once_if_it_has_a_cache(
+    bench: Bench, cache_bytes: int
+) -> None:
+    content, fetched = os.urandom(LARGE), []
+    file = shared_files.joined(shared_files.parts_of(content, by_name=False))
+
+    def content_of(name: str) -> shared_files.Content:
+        fetched.append(name)
+        return shared_files.Content(bytearray(file))
+
+    config = bench.config.replace(**{"executor.cache_bytes": cache_bytes})
+    verbs = {"sample": lambda name: "a", "whole": lambda name: "b"}
+    with (
+        closing(BlobServer(bench.ip, None, content_of, verbs)) as program,
+        closing(MachineBlobs(config, bench.ip, 0, None, bench.kvs, print)) as blobs,
+    ):
+        for name in "first", "second":
+            assert blobs.open(Ref(Kind.ARGUMENT, name, [program.origin])).load() == content
+        assert fetched == (["first"] if cache_bytes else ["first", "second"])
+
+        variable = Ref(Kind.VARIABLE, "variable", key="variable")
+        bench.kvs.put_bytes("variable", content)
+        assert blobs.open(variable).parts == [content]
+        bench.kvs.remove("variable")
+        with nullcontext() if cache_bytes else pytest.raises(NowhereError):
+            assert blobs.open(variable).parts == [content]

@@ -1,0 +1,140 @@
+"""Opens large values, whoever has made them: results, arguments, and the variables of functions.
+
+A reader looks on its own machine, then asks the machines or the program that have the value, and then the
+store. An executor leaves a copy for the next reader. Without room for that, the value is in its own memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.shared_files import Content
+from ray_sched.blobs.transfers import Fetcher
+from ray_sched.wire import cloudburst_pb2 as cb
+
+T = TypeVar("T")
+Store = Callable[[str], bytes | None]
+"""Returns the value of a key, if it exists."""
+
+
+def no_store(key: str) -> None:
+    """A `Store` for a reader that must not ask the real one."""
+
+
+class Kind(enum.Enum):
+    RESULT = enum.auto()
+    ARGUMENT = enum.auto()
+    VARIABLE = enum.auto()
+    """The store has its bare bytes, and not a file of `shared_files`."""
+
+
+class Ref(NamedTuple):
+    """A value, and its places."""
+
+    kind: Kind
+    name: str
+    origins: Sequence[str] = ()
+    key: str = ""
+    size: int = 0
+    """Known only of a result."""
+
+    @classmethod
+    def of_result(cls, blob: cb.BlobRef) -> Ref:
+        return cls(Kind.RESULT, blob.name, blob.origins, blob.key, blob.size)
+
+    @classmethod
+    def of_argument(cls, value: cb.Value, origin: str) -> Ref:
+        """`origin` is the server of the argument's program."""
+        key = value.blob.key
+        return cls(Kind.ARGUMENT, value.shared, [origin] if origin and not key else (), key)
+
+
+class NowhereError(FileNotFoundError):
+    """None of a value's places has given it."""
+
+
+class Reader:
+    """Thread-safe.
+
+    Args:
+        folders: Returns this machine's folders of results.
+        make_copy: Returns a value after it has let `write` fill a file of this machine, or None if such a
+            value gets no file. It raises OSError if there is no room.
+        avoid_s: Time for which a server that could not be reached is not asked again.
+    """
+
+    def __init__(
+        self,
+        fetcher: Fetcher,
+        folders: Callable[[], Iterable[ResultFolder]],
+        make_copy: Callable[[Ref, Callable[[int], None]], Content | None] = lambda ref, write: None,
+        avoid_s: float = 0.0,
+    ) -> None:
+        self._fetcher = fetcher
+        self._folders = folders
+        self._make_copy = make_copy
+        self._avoid_s = avoid_s
+        self._avoided: dict[str, float] = {}
+
+    def open(self, ref: Ref, store: Store) -> Content:
+        """Raises NowhereError, and what `store` raises."""
+        if (content := self._here(ref)) is not None:
+            return content
+        try:
+            content = self._make_copy(ref, partial(self._write, ref, store))
+        except (NowhereError, TimeoutError):
+            raise
+        except OSError:  # there is no room
+            content = None
+        return content or self._from_origins(ref, self._fetcher.read) or _stored(ref, store)
+
+    def _here(self, ref: Ref) -> Content | None:
+        if ref.kind is Kind.ARGUMENT:
+            with contextlib.suppress(OSError):
+                return shared_files.content_of(ref.name)
+        for folder in self._folders() if ref.kind is Kind.RESULT else ():
+            with contextlib.suppress(OSError):
+                return folder.content_of(ref.name)
+        return None
+
+    def _write(self, ref: Ref, store: Store, file: int) -> None:
+        """Fill an open file with a value from elsewhere."""
+
+        def write(chunk: memoryview, at: int, size: int) -> None:
+            while chunk:
+                written = os.pwrite(file, chunk, at)
+                chunk, at = chunk[written:], at + written
+
+        def copy(origin: str, name: str) -> bool:
+            self._fetcher.get(origin, name, write)
+            return True
+
+        if not self._from_origins(ref, copy):
+            shared_files.write_parts(file, _stored(ref, store).parts)
+
+    def _from_origins(self, ref: Ref, fetch: Callable[[str, str], T]) -> T | None:
+        """Return what `fetch` returns for the first origin that has a value."""
+        now = time.monotonic()
+        self._avoided = avoided = {each: until for each, until in self._avoided.copy().items() if until > now}
+        for origin in [each for each in ref.origins if each not in avoided]:
+            try:
+                return fetch(origin, ref.name)
+            except FileNotFoundError:
+                continue
+            except (ConnectionError, TimeoutError):
+                avoided[origin] = now + self._avoid_s
+        return None
+
+
+def _stored(ref: Ref, store: Store) -> Content:
+    if not ref.key or (stored := store(ref.key)) is None:
+        raise NowhereError(ref.name)
+    return Content.of_part(stored) if ref.kind is Kind.VARIABLE else Content(bytearray(stored))
