@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -54,6 +55,17 @@ ONE_BY_ONE: Final = dumps(([], {}, None))
 would register the function again, and may deadlock."""
 
 
+@dataclass(slots=True)
+class _Submitted:
+    """What has become of the calls of one request."""
+
+    refusals: Refusals = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    """The ids of jobs, and of calls with keys."""
+    holder_id: str = ""
+    """The id of the call that has the last key."""
+
+
 class CallRequests:
     """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
 
@@ -86,46 +98,60 @@ class CallRequests:
     # --- from our clients ---
 
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
-        refusals: Refusals = []
-        kept: list[str] = []
-        holder_id = ""
+        submitted = _Submitted()
         for batch in parse(pb.Submit, body).batches:
-            ids, arguments = batch.ids[:], batch.arguments[:]
-            try:
-                if not 0 < len(ids) == len({*ids}) == len(arguments) or "" in ids:
-                    raise BadMessageError("a batch needs an id of its own and arguments for each call")
-                if len(batch.inputs) not in (0, len(ids)):
-                    raise BadMessageError("a batch needs inputs for each call, or for none")
-                if len(body) > self._max_name_bytes:
-                    check_names(self._max_name_bytes, max(ids, key=len))
-                if batch.replaces:
-                    for id, each in zip(ids, arguments, strict=True):
-                        self._owner.replace_arguments(id, each, now)
-                    continue
-                header = self._checked(header_of(batch.header))
-                if header.is_kept:
-                    new = self._new_among(header, ids, len(body), now)
-            except RaySchedError as error:
-                refusals += [(id, error) for id in ids]
-                continue
-            self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
-            inputs = [each.ids for each in batch.inputs]
-            self._ledger.recall_ids([id for ids_of_call in inputs for id in ids_of_call], now)
-            refusals += self._owner.submit(header, ids, arguments, now, peer[1][0], inputs)
-            if header.is_kept:
-                kept += ids
-                if self._owner.mode.is_durable:
-                    self._ledger.unconfirmed.update(filter(None, map(self._owner.table.calls.get, new)))
-            if header.key and not refusals:
-                with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
-                    holder_id = holder.id if (holder := self._owner.results.keys.holder(header)) else ""
-        if kept and self._owner.mode.is_durable:
-            self._jobs.after_commit(partial(self._reply_to_submit, peer, kept, refusals, holder_id))
+            self._take_batch(batch, len(body), peer[1][0], submitted, now)
+        if submitted.kept and self._owner.mode.is_durable:
+            self._jobs.after_commit(partial(self._reply_after_commit, peer, submitted))
             return None
-        if refusals:
-            return self._refuse(refusals)
-        # The caller of a kept call may wait for nothing else.
-        return accepted(holder_id) if holder_id else OK.body if kept else self._accept_later(peer, "")
+        if submitted.kept or submitted.refusals:  # the caller of a kept call may wait for nothing else
+            return self._reply_to(submitted)
+        return self._accept_later(peer, "")
+
+    def _take_batch(self, batch: pb.Batch, size: int, turn: bytes, submitted: _Submitted, now: float) -> None:
+        """`size` is that of the whole request."""
+        ids, arguments = batch.ids[:], batch.arguments[:]
+        try:
+            self._check_batch(batch, ids, size)
+            if batch.replaces:
+                for id, each in zip(ids, arguments, strict=True):
+                    self._owner.replace_arguments(id, each, now)
+                return
+            header = self._checked(header_of(batch.header))
+            new = self._new_among(header, ids, size, now) if header.is_kept else []
+        except RaySchedError as error:
+            submitted.refusals += [(id, error) for id in ids]
+            return
+        self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
+        if batch.inputs:
+            submitted.refusals += self._submit_with_inputs(header, batch, turn, now)
+        else:
+            submitted.refusals += self._owner.submit(header, ids, arguments, now, turn)
+        if header.is_kept:
+            self._note_kept(header, ids, new, submitted)
+
+    def _check_batch(self, batch: pb.Batch, ids: list[str], size: int) -> None:
+        if not 0 < len(ids) == len({*ids}) == len(batch.arguments) or "" in ids:
+            raise BadMessageError("a batch needs an id of its own and arguments for each call")
+        if len(batch.inputs) not in (0, len(ids)):
+            raise BadMessageError("a batch needs inputs for each call, or for none")
+        if size > self._max_name_bytes:
+            check_names(self._max_name_bytes, max(ids, key=len))
+
+    def _submit_with_inputs(self, header: Header, batch: pb.Batch, turn: bytes, now: float) -> Refusals:
+        inputs = [each.ids for each in batch.inputs]
+        self._ledger.recall_ids([id for ids in inputs for id in ids], now)
+        return self._owner.submit(header, batch.ids[:], batch.arguments[:], now, turn, inputs)
+
+    def _note_kept(self, header: Header, ids: list[str], new: list[str], submitted: _Submitted) -> None:
+        owner = self._owner
+        submitted.kept += ids
+        if owner.mode.is_durable:
+            self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
+        if header.key and not submitted.refusals:
+            with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
+                holder = owner.results.keys.holder(header)
+                submitted.holder_id = holder.id if holder else ""
 
     def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
         """Return the ids that neither the table nor the disk has. Raises RaySchedError if they have no
@@ -139,17 +165,20 @@ class CallRequests:
             self._jobs.file.check_room(size)
         return new
 
-    def _reply_to_submit(
-        self, peer: Peer, kept: list[str], refusals: Refusals, holder_id: str, error: RaySchedError | None,
-        now: float,
-    ) -> None:  # fmt: skip
+    def _reply_after_commit(
+        self, peer: Peer, submitted: _Submitted, error: RaySchedError | None, now: float
+    ) -> None:
         if error is not None:
-            earlier = {id for id, _ in refusals}
-            refusals += [
-                (id, error) for id in kept if id not in earlier and id not in self._owner.table.calls
+            earlier, known = {id for id, _ in submitted.refusals}, self._owner.table.calls
+            submitted.refusals += [
+                (id, error) for id in submitted.kept if id not in earlier and id not in known
             ]
-        body = self._refuse(refusals) if refusals else accepted(holder_id) if holder_id else OK.body
-        self._reply(peer, Reply(body))
+        self._reply(peer, Reply(self._reply_to(submitted)))
+
+    def _reply_to(self, submitted: _Submitted) -> bytes:
+        if submitted.refusals:
+            return self._refuse(submitted.refusals)
+        return accepted(submitted.holder_id) if submitted.holder_id else OK.body
 
     def on_cancellation(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.Cancellation, body)
