@@ -155,7 +155,7 @@ def _greet(connection: Connection, timeout_s: float) -> tuple[str, str | None]:
 def _is_reached(connection: Connection, connected_s: float) -> bool:
     """Return whether the group can connect to this client. `connected_s` is how long connecting took."""
     reached = threading.Event()
-    connection.on_result = lambda call_id, value: reached.set()
+    connection.subscribe(lambda call_id, value: reached.set())
     request = [REACH + connection.reply_to.encode()]
     try:
         connection.request(ports.RELAY, request, "find the way back", REACH_S + 2 * connected_s)

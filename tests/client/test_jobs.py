@@ -83,6 +83,17 @@ def test_for_an_earlier_group_a_job_names_jobs_as_inputs_and_waits_for_plain_cal
     assert cb.Arguments.FromString(ingress.next_call().arguments).inputs == {plain.id: dumps("sent")}
 
 
+def test_a_job_without_a_reply_is_sent_again_to_a_restarted_ingress(ingress: FakeIngress, mail: Any) -> None:
+    ingress.client.calls.channel.confirm(WAIT_S)
+    ingress.is_silent = True
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        enqueued = pool.submit(mail.enqueue, 17)
+        lost = ingress.next_call()
+        ingress.is_silent, ingress.stream = False, ingress.stream + 1
+        assert enqueued.result(WAIT_S).id == lost.id
+    assert ingress.next_call() == lost
+
+
 def test_a_refusal_is_raised(ingress: FakeIngress, mail: Any) -> None:
     ingress.refusal = refusal(RefusedError("the disk is full"))
     with pytest.raises(RefusedError, match="the disk is full"):

@@ -231,7 +231,6 @@ class Program(Process):
     """It is also its client's `Connection` and `Presence`."""
 
     is_ours, is_near, host = True, False, "10.0.0.1"
-    on_result: Callable[[str, bytes], None]
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world)
@@ -416,6 +415,9 @@ class Program(Process):
 
     # --- Connection and Presence ---
 
+    def subscribe(self, on_message: Callable[[str, bytes], None], on_failure: object) -> None:
+        self._on_message = on_message
+
     def call_later(self, delay_s: float, act: Callable[[], None]) -> None:
         self.after(delay_s, act)
 
@@ -456,7 +458,7 @@ class Program(Process):
 
     def on_message(self, parts: tuple[bytes, ...]) -> None:
         if self.is_up:
-            self.on_result(parts[0].decode(), parts[1])
+            self._on_message(parts[0].decode(), parts[1])
 
     def without_files(self, header: Header, arguments: bytes) -> bytes:
         given = arguments_of(self.world.work_in(arguments), False)

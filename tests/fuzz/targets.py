@@ -268,7 +268,7 @@ class ReplyPort(Target):
         super().__init__(ip)
         connection = self.stack.enter_context(closing(Connection(ip, ip)))
         self._results: queue.Queue[tuple[str, bytes]] = queue.Queue()
-        connection.on_result = lambda id, value: self._results.put((id, value))
+        connection.subscribe(lambda id, value: self._results.put((id, value)))
         self.ports = (int(connection.reply_to.rpartition(":")[2]),)
 
     def check(self) -> None:

@@ -89,7 +89,7 @@ def executor(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[zmq.Socket[byt
 
 def results_of(client: Connection) -> list[tuple[str, bytes]]:
     results: list[tuple[str, bytes]] = []
-    client.on_result = lambda id, value: results.append((id, value))
+    client.subscribe(lambda id, value: results.append((id, value)))
     return results
 
 

@@ -89,7 +89,7 @@ class Calls:
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
             self._leaving, self.needs, self.large_values, KeyedCalls(kvs, table, sender),
         )  # fmt: skip
-        connection.on_result, connection.on_failure = receiver.on_message, table.fail_sent
+        connection.subscribe(receiver.on_message, table.fail_sent)
 
         self.call_function = maker.call_function
         self.call_many = maker.call_many
@@ -112,6 +112,7 @@ class Calls:
 
     def _on_new_stream(self) -> None:
         self.finder.resume_all()
+        self.sender.offer_again()
 
     def new_items(self) -> Items:
         return Items(self._connection)

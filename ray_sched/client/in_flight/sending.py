@@ -17,6 +17,7 @@ from ray_sched.client.calls import inputs
 from ray_sched.client.calls.arguments import without_files
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.in_flight.answer_stream import CONFIRM_S
 from ray_sched.client.in_flight.channel import Channel
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -51,6 +52,9 @@ class Sender:
         self._table = table
         self._channel = channel
         self._renewals = renewals
+        self._offers: dict[OpenCall, object] = {}
+        """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
+        self._is_watching = threading.Lock()
 
     def send(self, call: OpenCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""
@@ -105,8 +109,12 @@ class Sender:
     def _hand_over(self, call: OpenCall) -> None:
         """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
         call, if it has the same key. Raises NotRunningError."""
+        token = object()
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if self._offers.get(call) is not token:
+                return
+            del self._offers[call]
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
@@ -117,7 +125,31 @@ class Sender:
 
         if call.inputs:  # they may wait for their message
             self._channel.batches.send()
-        self._channel.batches.send_alone(call, on_reply)
+        self._offers[call] = token
+        try:
+            self._channel.batches.send_alone(call, on_reply)
+        except BaseException:
+            self._offers.pop(call, None)
+            raise
+        self._watch_offers()
+
+    def _watch_offers(self) -> None:
+        """Notice a restart of the scheduler while replies are missing: a confirmation shows it."""
+
+        def on_timer() -> None:
+            self._is_watching.release()
+            if self._offers:
+                self._channel.confirm()
+                self._watch_offers()
+
+        if self._is_watching.acquire(blocking=False):
+            self._connection.call_later(CONFIRM_S, on_timer)
+
+    def offer_again(self) -> None:
+        """The scheduler may have restarted: send the jobs again that have no reply. It knows their ids."""
+        for call in [*self._offers]:
+            if call.options.detached:
+                self.send_again(call)
 
     def replace_files(
         self, call: OpenCall, on_refused: Callable[[list[bytes] | RaySchedError], None]

@@ -63,6 +63,11 @@ class _Request(NamedTuple):
     timeout_s: float
 
 
+class _Subscriber(NamedTuple):
+    on_message: Callable[[str, bytes], None]
+    on_failure: Callable[[str], None]
+
+
 class _CallbackState(threading.local):
     is_in_callback = False
 
@@ -80,10 +85,7 @@ class Connection:
         """The scheduler's address, as `connect` takes it."""
         self._ip = host
         self._relay_port = relay_port
-        self.on_result: Callable[[str, bytes], None] = lambda call_id, value: None
-        """Is called with the two parts of each message to `reply_to`."""
-        self.on_failure: Callable[[str], None] = lambda reason: None
-        """Is called if an error has closed the connection."""
+        self._subscribers: list[_Subscriber] = []
         self._keys = keys
         self._context = new_context()
         self._authenticator = Authenticator(self._context, None if relay_port else keys)
@@ -117,7 +119,7 @@ class Connection:
         """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
         self._closed = False
         self._results_read: deque[list[bytes]] = deque()
-        """Results that `on_result` has not got yet."""
+        """Messages that the subscribers have not got yet."""
         self._delivering = threading.Lock()
         self._thread_state = _CallbackState()
         self._pid = os.getpid()
@@ -260,6 +262,15 @@ class Connection:
 
     # --- receiving ---
 
+    def subscribe(
+        self,
+        on_message: Callable[[str, bytes], None],
+        on_failure: Callable[[str], None] = lambda reason: None,
+    ) -> None:
+        """Call `on_message` with the two parts of each further message to `reply_to`, and `on_failure` if an
+        error closes the connection."""
+        self._subscribers.append(_Subscriber(on_message, on_failure))
+
     def is_in_callback(self) -> bool:
         """Return whether this thread runs a callback. It can make requests, but must not wait for results."""
         return self._thread_state.is_in_callback
@@ -341,7 +352,8 @@ class Connection:
         except Exception as error:
             log.exception("a client's connection failed, and with it all of its requests")
             self._closed = True
-            self._run_callback(self.on_failure, f"the client's connection has failed: {error!r}")
+            for subscriber in self._subscribers:
+                self._run_callback(subscriber.on_failure, f"the client's connection has failed: {error!r}")
         finally:
             self._end()
 
@@ -372,16 +384,21 @@ class Connection:
         try:
             if replies or due:
                 self._run_callbacks(replies, due)
-            # A callback that waits for a reply gets no results. One thread delivers them, in order.
-            while self._results_read and not is_nested and self._delivering.acquire(blocking=False):
-                try:
-                    while self._results_read:
-                        kind, body = self._results_read.popleft()
-                        self._run_callback(self.on_result, kind.decode(errors="replace"), body)
-                finally:
-                    self._delivering.release()
+            if not is_nested:  # a callback that waits for a reply gets no results
+                self._deliver_results()
         finally:
             state.is_in_callback = is_nested
+
+    def _deliver_results(self) -> None:
+        """One thread delivers them, in order."""
+        while self._results_read and self._delivering.acquire(blocking=False):
+            try:
+                while self._results_read:
+                    kind, body = self._results_read.popleft()
+                    for subscriber in self._subscribers:
+                        self._run_callback(subscriber.on_message, kind.decode(errors="replace"), body)
+            finally:
+                self._delivering.release()
 
     def _run_callbacks(
         self, replies: list[tuple[_Request, list[bytes]]], due: list[Callable[[], None]]

@@ -506,6 +506,9 @@ class Ledger:
                     self._table.drop(call.id)
                     continue
                 self._hold(call)
+                if row is None and not call.header.fields.schedule:  # its caller has no reply yet
+                    self._new.add(call)
+                    self.unconfirmed.add(call)
                 if row is None or not _is_as_accepted(call, row):
                     changed[call] = None
             yield len(some)

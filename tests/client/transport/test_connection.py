@@ -138,7 +138,7 @@ def test_closing_ends_all_requests(server: zmq.Socket[bytes], connection: Connec
 
 def test_results_are_received_and_invalid_messages_are_ignored(connection: Connection) -> None:
     results: queue.Queue[tuple[str, bytes]] = queue.Queue()
-    connection.on_result = lambda id, value: results.put((id, value))
+    connection.subscribe(lambda id, value: results.put((id, value)))
     with executor(connection) as sender:
         for parts in ([b"alone"], [b"1", b"2", b"3"], [b"id", b"value"], [b"\xff", b""]):
             sender.send_multipart(parts)
@@ -149,7 +149,7 @@ def test_too_large_results_close_their_connection(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(module, "MAX_VALUE_BYTES", 1000)
     connection = Connection(IP, LOCAL_IP)
     results: queue.Queue[str] = queue.Queue()
-    connection.on_result = lambda id, value: results.put(id)
+    connection.subscribe(lambda id, value: results.put(id))
     with executor(connection) as sender:
         monitor = sender.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         sender.send_multipart([b"large", bytes(2000)])
@@ -163,7 +163,7 @@ def test_too_large_results_close_their_connection(monkeypatch: pytest.MonkeyPatc
 
 def test_a_waiting_thread_receives_for_all_threads(connection: Connection) -> None:
     results = {name: threading.Event() for name in ("mine", "yours")}
-    connection.on_result = lambda id, value: results[id].set()
+    connection.subscribe(lambda id, value: results[id].set())
     with executor(connection) as sender:
         sender.send_multipart([b"mine", b""])
         connection.receive_until(results["mine"].is_set, WAIT_S)
@@ -188,7 +188,7 @@ def test_a_thread_that_begins_to_wait_while_its_result_is_handled_is_woken(
         waiting.set()
         return was_done
 
-    connection.on_result = on_result
+    connection.subscribe(on_result)
     with executor(connection) as socket:
         socket.send_multipart([b"id", b"value"])
         assert handling.wait(WAIT_S)
@@ -205,7 +205,7 @@ def test_an_address_of_another_machine_is_refused() -> None:
 
 def test_a_reply_that_came_while_the_program_was_busy_is_in_time(connection: Connection, server) -> None:
     is_busy, may_go_on, replies = threading.Event(), threading.Event(), queue.Queue()
-    connection.on_result = lambda call_id, value: is_busy.set() or may_go_on.wait(WAIT_S)
+    connection.subscribe(lambda call_id, value: is_busy.set() or may_go_on.wait(WAIT_S))
     with executor(connection) as results:
         results.send_multipart([b"id", b"first result"])
         assert is_busy.wait(WAIT_S)
