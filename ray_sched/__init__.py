@@ -35,6 +35,9 @@ if TYPE_CHECKING:
     from ray_sched.cluster.lookup import get_scheduler as get_scheduler
     from ray_sched.config import Config as Config
     from ray_sched.reference import CloudburstReference as CloudburstReference
+    from ray_sched.runtime.current_call import CurrentCall as CurrentCall
+    from ray_sched.runtime.current_call import Progress as Progress
+    from ray_sched.runtime.current_call import current_call as current_call
     from ray_sched.runtime.nesting import library as library
 
     __version__: str
@@ -44,13 +47,16 @@ else:  # type checkers would accept any name
         "CloudburstReference": "reference",
         "Config": "config",
         "Continuation": "client.request_builders",
+        "CurrentCall": "runtime.current_call",
         "DagFunction": "client.request_builders",
         "Future": "client.future",
         "Job": "client.jobs",
+        "Progress": "runtime.current_call",
         "Release": "client.uploads.deployments",
         "RemoteFunction": "client.functions",
         "Schedule": "client.jobs",
         "connect": "client.connecting",
+        "current_call": "runtime.current_call",
         "function": "client.declared",
         "get_scheduler": "cluster.lookup",
         "library": "runtime.nesting",

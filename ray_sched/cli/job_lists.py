@@ -44,7 +44,8 @@ def _release_row(each: Release) -> Sequence[str]:
 def _job_row(job: Job) -> Sequence[str]:
     times = job.accepted_at, job.due_at if job.state == "waiting" else None, job.ended_at
     error = " ".join((job.error or "-").split())[:MAX_ERROR]
-    return job.id, job.function, job.state, str(job.attempts), *map(_local, times), error
+    state = job.state if job.progress is None else f"{job.state} ({job.progress})"
+    return job.id, job.function, state, str(job.attempts), *map(_local, times), error
 
 
 def _schedule_row(each: Schedule) -> Sequence[str]:

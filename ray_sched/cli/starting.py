@@ -46,7 +46,7 @@ def start(config: Config, detach: bool) -> int:
     """
     ray_environment.check_version()
     forget_ended(config.host)
-    on_event = Progress(config, detach).show
+    on_event = StartEvents(config, detach).show
     if detach and config.ray_address:
         with _signals_interrupt():
             return _start_in_cluster(config, on_event)
@@ -133,7 +133,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     return 0
 
 
-class Progress:
+class StartEvents:
     """Prints the events of a supervisor."""
 
     def __init__(self, config: Config, detached: bool) -> None:

@@ -32,6 +32,7 @@ from ray_sched.kvs.lattices import (
 from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import nesting, placeholders
+from ray_sched.runtime.current_call import Progress
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import as_error, dumps, from_content, from_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -133,6 +134,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         receive_until: Callable[[Callable[[], bool], float | None], None] = lambda is_done, timeout_s: None,
         cancel: Callable[[Future[Any], bool], bool] = lambda future, force: False,
         is_running: Callable[[Future[Any]], bool] = lambda future: False,
+        progress_of: Callable[[Future[Any]], Progress | None] = lambda future: None,
     ) -> None:
         """`what` names the call in errors. For the functions see `Connection.receive_until` and `Calls`.
 
@@ -146,6 +148,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         self._receive_until = receive_until
         self._cancel = cancel
         self._is_running = is_running
+        self._progress_of = progress_of
         self._host = host
         self.what = what
         self.number = next(self.numbers)
@@ -284,6 +287,16 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """Return whether an executor has the call, so that `cancel` needs `force`. This asks the
         scheduler."""
         return not self.has_ended() and self._is_running(self)
+
+    def progress(self) -> Progress | None:
+        """Return what the function has last reported with `current_call().progress`. This asks the scheduler.
+
+        Returns None before the first report of an attempt, and when the call has ended.
+
+        Raises:
+            TimedOutError: The scheduler does not answer.
+        """
+        return None if self.has_ended() else self._progress_of(self)
 
     def cancel(self, force: bool = False) -> bool:
         """Cancel the call if no executor has it yet.

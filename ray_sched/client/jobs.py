@@ -17,6 +17,7 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
@@ -57,6 +58,12 @@ class Job:
     """Its option `key`."""
     schedule: str | None
     """The name of the schedule that has made it."""
+    progress: Progress | None = None
+    """How far it is, while it runs: see `current_call`."""
+    arguments: str | None = None
+    """The start of a failed job's arguments, unless `web.arguments` hides them."""
+    prints: tuple[str, ...] = ()
+    """The last 50 lines that a failed job has printed in its last attempt."""
 
 
 @dataclass(frozen=True)
@@ -290,6 +297,9 @@ def _job(job: pb.Job) -> Job:
         traceback=job.traceback or None,
         key=job.key or None,
         schedule=job.schedule or None,
+        progress=progress_in(job.work) if job.HasField("work") else None,
+        arguments=job.arguments or None,
+        prints=tuple(job.prints),
     )
 
 

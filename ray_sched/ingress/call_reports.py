@@ -32,6 +32,7 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import NamedLimit, describe
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
+from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
@@ -81,6 +82,7 @@ class CallReport(NamedTuple):
     """Where original executors store its result, for as long as the Ingress expects that."""
     waits_for: str = ""
     """If it is held: for what."""
+    progress: Progress | None = None
 
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
@@ -193,6 +195,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.header.fields.as_json,
         call.header.key_of(call.id) if is_awaited else "",
         _waits_for(owner, call, now),
+        None if call.work is None else progress_in(call.work),
     )
 
 

@@ -222,14 +222,17 @@ class CallRequests:
 
     def on_lookup(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         lookup, owner, states = parse(pb.Lookup, body), self._owner, {}
+        work: dict[str, cb.WorkDone] = {}
         if lookup.caller:
             self._check_caller(lookup.caller, lookup.reply_to)
         for name in lookup.names:
             if (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
                 states[name] = owner.dag_runs.phase_of(call)
+                if call.work is not None:
+                    work[name] = call.work
                 if lookup.caller:
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
-        return pb.CallStates(states=states).SerializeToString()
+        return pb.CallStates(states=states, work=work).SerializeToString()
 
     def on_locate(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         locate = parse(pb.Locate, body)

@@ -263,17 +263,25 @@ class JobHandler:
         if request.state not in ("", *rows.STATES):
             raise BadMessageError(f"{request.state!r} is no state of a job: give {', '.join(rows.STATES)}")
 
-        def page(unix_s: float) -> bytes:
+        def page(unix_s: float) -> pb.JobPage:
             found, next_page = self.file.page(request, unix_s)
-            return pb.JobPage(jobs=map(_listed, found), next_page=next_page).SerializeToString()
+            return pb.JobPage(jobs=map(_listed, found), next_page=next_page)
 
-        def reply(result: Future[bytes], now: float) -> None:
+        def reply(result: Future[pb.JobPage], now: float) -> None:
             error = _error_of(result)
-            self._outside.reply(peer, Reply(result.result()) if error is None else refusal(error))
+            self._outside.reply(peer, self._with_work(result.result()) if error is None else refusal(error))
 
         self.when_settled(
             lambda _, now: self._lists.run(partial(page, self.ledger.unix_s(now)), reply, now), now
         )
+
+    def _with_work(self, page: pb.JobPage) -> Reply:
+        """Add how far the running jobs are. Only the table has that."""
+        for job in page.jobs:
+            call = self._owner.table.calls.get(job.id) if job.state == rows.RUNNING else None
+            if call is not None and call.work is not None:
+                job.work.CopyFrom(call.work)
+        return Reply(page.SerializeToString())
 
     def on_retry(self, body: bytes, peer: Peer, now: float) -> None:
         ids, ledger, retried = [*dict.fromkeys(parse(pb.Retry, body).ids)], self.ledger, pb.Retried()
@@ -386,9 +394,11 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
 
 
 def _listed(row: rows.Row) -> pb.Job:
-    fields = {name: getattr(row, name) for name in pb.Job.DESCRIPTOR.fields_by_name if name != "traceback"}
     try:
-        traceback = parse(cb.Value, row.answer).error.traceback
+        error = parse(cb.Value, row.answer).error
     except BadMessageError:
-        traceback = ""
-    return pb.Job(**fields, traceback=traceback)
+        error = cb.RemoteError()
+    fields = {name: getattr(row, name) for name in pb.Job.DESCRIPTOR.fields_by_name if name in row._fields}
+    return pb.Job(
+        **fields | {"traceback": error.traceback, "arguments": error.arguments, "prints": error.prints}
+    )

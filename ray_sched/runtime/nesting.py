@@ -62,6 +62,8 @@ class Caller:
     """What functions from `Client.register` get as their first argument."""
     requests: Sequence[Any] = ()
     """The calls that it runs for now: one, or a batch."""
+    report_work: Callable[[Sequence[Any], Any], None] | None = None
+    """As `Reports.work_done`."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
     polled_at: float = math.inf

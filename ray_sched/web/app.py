@@ -8,7 +8,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -29,6 +29,7 @@ from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
+from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web import recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
@@ -168,6 +169,7 @@ class _Pages:
         if value is not None:
             state = state_of(call_id, value)
         more = {"error": call.error, "next_attempt_at": call.next_attempt_at}
+        more["progress"] = call.progress and asdict(call.progress)
         return (
             state
             | {"attempts": call.attempts}
@@ -206,7 +208,7 @@ class _Pages:
                     state = await self._state(call_id)
                 except NotRunningError:  # the Ingress restarts
                     await asyncio.sleep(_PERIOD_S)
-                if (state["state"], state.get("attempts")) != (before["state"], before.get("attempts")):
+                if any(state.get(name) != before.get(name) for name in ("state", "attempts", "progress")):
                     yield _state_event(state, is_browser)
 
         return _event_stream(events())
@@ -391,7 +393,10 @@ def _item(text: str, name: str, schema: Mapping[str, Any]) -> Any:
 def _fields(message: Message) -> dict[str, Any]:
     """Return a job or schedule for the page."""
     found = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
-    shown = {name: value for name, value in found.items() if not isinstance(value, bytes)}
+    shown = {name: value for name, value in found.items() if not isinstance(value, (bytes, Message))}
+    if isinstance(message, jobs_pb2.Job):
+        shown["prints"] = [*message.prints]
+        shown["progress"] = asdict(progress_in(message.work)) if message.HasField("work") else None
     return shown | {"function": title(found["function"])}
 
 

@@ -42,6 +42,14 @@ _STATE: Final = {
     "properties": {
         "id": {"type": "string"},
         "state": {"enum": ["waiting", "running", "done", "failed", "cancelled", "handed over"]},
+        "progress": {
+            "type": "object",
+            "properties": {
+                "done": {"type": "number"},
+                "total": {"type": ["number", "null"]},
+                "text": {"type": "string"},
+            },
+        },
         "attempts": {"type": "integer", "description": "How many attempts have begun"},
         "next_attempt_at": {"type": "number", "description": "When its pause ends, in Unix seconds"},
         "result": {"description": "The result as JSON; bytes are a `data:` URL"},

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any, Final
 
 from ray_sched.cluster import names
@@ -89,6 +90,7 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "error": call.error,
         "attempts": call.attempts,
         "waits_for": call.waits_for,
+        "progress": call.progress and asdict(call.progress),
         "next_attempt_at": call.next_attempt_at or None,
     }
 

@@ -262,7 +262,7 @@ class Lookup(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., resumes: bool = ...) -> None: ...
 
 class CallStates(_message.Message):
-    __slots__ = ("states",)
+    __slots__ = ("states", "work")
     class StatesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -270,9 +270,18 @@ class CallStates(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class WorkEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: _cloudburst_pb2.WorkDone
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ...) -> None: ...
     STATES_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
     states: _containers.ScalarMap[str, str]
-    def __init__(self, states: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    work: _containers.MessageMap[str, _cloudburst_pb2.WorkDone]
+    def __init__(self, states: _Optional[_Mapping[str, str]] = ..., work: _Optional[_Mapping[str, _cloudburst_pb2.WorkDone]] = ...) -> None: ...
 
 class CallProgress(_message.Message):
     __slots__ = ("id", "run", "progress")
@@ -301,7 +310,7 @@ class Answers(_message.Message):
     def __init__(self, caller: _Optional[str] = ..., stream: _Optional[int] = ..., number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin")
+    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
@@ -313,6 +322,7 @@ class Run(_message.Message):
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     session: int
     first: int
     header: bytes
@@ -324,7 +334,8 @@ class Run(_message.Message):
     oldest: int
     headers: _containers.RepeatedScalarFieldContainer[bytes]
     pin: str
-    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ...) -> None: ...
+    failures: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BlobOrders(_message.Message):
     __slots__ = ("session", "remove", "keep", "writes")

@@ -100,7 +100,7 @@ class Function(_message.Message):
     def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class RemoteError(_message.Message):
-    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "retry_after_s")
+    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "arguments", "prints", "retry_after_s")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RAISED: _ClassVar[RemoteError.Cause]
@@ -128,6 +128,8 @@ class RemoteError(_message.Message):
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
     INPUT_ID_FIELD_NUMBER: _ClassVar[int]
     INPUT_NAME_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_S_FIELD_NUMBER: _ClassVar[int]
     cause: RemoteError.Cause
     pickled: bytes
@@ -136,8 +138,10 @@ class RemoteError(_message.Message):
     is_final: bool
     input_id: str
     input_name: str
+    arguments: str
+    prints: _containers.RepeatedScalarFieldContainer[str]
     retry_after_s: float
-    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., retry_after_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ...) -> None: ...
 
 class BlobRef(_message.Message):
     __slots__ = ("name", "size", "machines", "origins", "key")
@@ -279,18 +283,32 @@ class FunctionCall(_message.Message):
     def __init__(self, name: _Optional[str] = ..., request_id: _Optional[int] = ..., arguments: _Optional[_Union[Arguments, _Mapping]] = ..., response_key: _Optional[str] = ..., consistency: _Optional[_Union[ConsistencyType, str]] = ..., locations: _Optional[_Iterable[str]] = ..., source_hint: _Optional[_Union[CallSource, str]] = ..., depth: _Optional[int] = ..., id: _Optional[str] = ..., reply_to: _Optional[str] = ..., priority: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, str]] = ..., once: _Optional[str] = ..., attempt: _Optional[int] = ..., temporary: bool = ..., as_json: bool = ..., traceparent: _Optional[str] = ..., meaning: _Optional[str] = ..., kind: _Optional[str] = ..., prints: _Optional[int] = ..., stream: bool = ..., read: _Optional[int] = ..., calls: _Optional[_Iterable[bytes]] = ..., function: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("source", "number", "item", "lines", "is_start")
+    __slots__ = ("source", "number", "item", "lines", "is_start", "work", "arguments")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ITEM_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     IS_START_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     source: str
     number: int
     item: bytes
     lines: _containers.RepeatedScalarFieldContainer[str]
     is_start: bool
-    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ...) -> None: ...
+    work: WorkDone
+    arguments: str
+    def __init__(self, source: _Optional[str] = ..., number: _Optional[int] = ..., item: _Optional[bytes] = ..., lines: _Optional[_Iterable[str]] = ..., is_start: bool = ..., work: _Optional[_Union[WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ...) -> None: ...
+
+class WorkDone(_message.Message):
+    __slots__ = ("done", "total", "text")
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    done: float
+    total: float
+    text: str
+    def __init__(self, done: _Optional[float] = ..., total: _Optional[float] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "replace", "num_replicas", "program")

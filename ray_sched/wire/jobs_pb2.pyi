@@ -1,3 +1,4 @@
+from ray_sched.wire import cloudburst_pb2 as _cloudburst_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -6,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Job(_message.Message):
-    __slots__ = ("id", "function", "state", "attempts", "accepted_at", "due_at", "started_at", "ended_at", "error", "traceback", "key", "schedule")
+    __slots__ = ("id", "function", "state", "attempts", "accepted_at", "due_at", "started_at", "ended_at", "error", "traceback", "key", "schedule", "work", "arguments", "prints")
     ID_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +20,9 @@ class Job(_message.Message):
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     SCHEDULE_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    PRINTS_FIELD_NUMBER: _ClassVar[int]
     id: str
     function: str
     state: str
@@ -31,7 +35,10 @@ class Job(_message.Message):
     traceback: str
     key: str
     schedule: str
-    def __init__(self, id: _Optional[str] = ..., function: _Optional[str] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., accepted_at: _Optional[float] = ..., due_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., key: _Optional[str] = ..., schedule: _Optional[str] = ...) -> None: ...
+    work: _cloudburst_pb2.WorkDone
+    arguments: str
+    prints: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[str] = ..., function: _Optional[str] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., accepted_at: _Optional[float] = ..., due_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., key: _Optional[str] = ..., schedule: _Optional[str] = ..., work: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListJobs(_message.Message):
     __slots__ = ("state", "function", "since", "ids", "newest_first", "limit", "page")

@@ -119,7 +119,7 @@ def test_up_warns_if_others_can_reach_a_group_without_keys(
     capsys: pytest.CaptureFixture[str], host: str, curve: str, warns: bool
 ) -> None:
     config = Config(host=host).replace(**{"security.curve": curve})
-    starting.Progress(config, detached=False).show({"ready": host})
+    starting.StartEvents(config, detached=False).show({"ready": host})
     assert ("can run code here; set security.curve" in capsys.readouterr().err) == warns
 
 

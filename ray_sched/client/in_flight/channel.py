@@ -101,6 +101,13 @@ class Channel:
 
         With `watch`, its result is sent to this client. Raises TimedOutError, NotRunningError.
         """
+        return self._look_up(name, timeout_s, watch).states.get(name, "")
+
+    def work_of(self, name: str, timeout_s: float) -> cb.WorkDone | None:
+        """Return how far a running call is, if its function has reported that. Raises as `state_of` does."""
+        return self._look_up(name, timeout_s, watch=False).work.get(name)
+
+    def _look_up(self, name: str, timeout_s: float, watch: bool) -> pb.CallStates:
         self.batches.send()
         lookup = pb.Lookup(names=[name])
         if watch:
@@ -109,7 +116,7 @@ class Channel:
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
         if any(reply[1:]):
             response_in(reply, what)
-        return parse(pb.CallStates, reply[0]).states.get(name, "")
+        return parse(pb.CallStates, reply[0])
 
     def resume(self, names: Sequence[str], on_reply: OnReply) -> None:
         """Ask for the results of calls. The reply has their states. Raises NotRunningError."""

@@ -15,6 +15,7 @@ from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.states import DONE, SENT
 from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.wire import calls_pb2 as pb
 
 CANCEL_S: Final = 2.0
@@ -30,7 +31,7 @@ class Futures:
     def __init__(
         self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
     ) -> None:
-        self.links = connection.host, self._receive_until, self._cancel, self._is_running
+        self.links = connection.host, self._receive_until, self._cancel, self._is_running, self._progress_of
         """The last arguments of `Future`."""
         self._connection = connection
         self._table = table
@@ -68,6 +69,12 @@ class Futures:
                     state = self._channel.state_of(call.options.key, call.timeout_s)
                 return state in (SENT, DONE) and not future.has_ended()
         return False
+
+    def _progress_of(self, future: Future[Any]) -> Progress | None:
+        if (call := self._table.sent.get(future.id)) is None:
+            return None
+        work = self._channel.work_of(future.id, call.timeout_s)
+        return None if work is None else progress_in(work)
 
     # --- cancelling ---
 

@@ -154,6 +154,9 @@ class OriginalChannel(Channel):
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
         return ""
 
+    def work_of(self, name: str, timeout_s: float) -> None:
+        """It knows no progress."""
+
     def keep_in_touch(self) -> None:
         """It knows no programs."""
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
 from typing import Final, Protocol
@@ -15,6 +16,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 MAX_CACHED_BYTES: Final = 10_000
+KEPT_PRINTS: Final = 50
+"""So many of a failed job's last lines are kept."""
 
 CallerId = bytes | str
 """Who takes turns in the queue: a client's address for results, or its connection."""
@@ -49,6 +52,28 @@ class Result:
 
 
 NO_RESULT: Final = Result(b"")
+
+
+@dataclass(slots=True)
+class AttemptNotes:
+    """What executors have reported during a call's present attempt. The journal does not have it."""
+
+    work: cb.WorkDone | None = None
+    arguments: str = ""
+    """Those of a job, in short."""
+    prints: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT_PRINTS))
+    """The last lines of a job."""
+
+    def add(self, progress: cb.Progress) -> None:
+        if progress.HasField("work"):
+            self.work = cb.WorkDone.FromString(progress.work.SerializeToString())  # not the whole report
+        self.arguments = self.arguments or progress.arguments
+        self.prints += progress.lines
+
+    def for_error(self) -> bytes:
+        """Return what is added to the error value of a job."""
+        error = cb.RemoteError(arguments=self.arguments, prints=self.prints)
+        return cb.Value(error=error).SerializeToString()
 
 
 class Queue(Protocol):
@@ -126,7 +151,7 @@ class Call:
 
     __slots__ = (  # noqa: RUF023  # in the order of their meaning
         "id", "header", "arguments", "came_at", "state", "run", "result", "failures", "marks", "latest",
-        "inputs", "turn", "queue", "holders", "input_bytes",
+        "inputs", "turn", "queue", "holders", "input_bytes", "notes",
     )  # fmt: skip
 
     def __init__(
@@ -156,6 +181,8 @@ class Call:
         """How many holders of each kind it has. `Holds` releases them."""
         self.input_bytes = 0
         """What its inputs add to each run."""
+        self.notes: AttemptNotes | None = None
+        """The table removes them when the attempt ends."""
 
     def add_holder(self, holder: Holder) -> None:
         self.holders[holder] = self.holders.get(holder, 0) + 1
@@ -186,6 +213,11 @@ class Call:
     @property
     def answer(self) -> bytes:
         return self.result.answer
+
+    @property
+    def work(self) -> cb.WorkDone | None:
+        """How far its function is, if that runs and has reported it."""
+        return None if self.notes is None else self.notes.work
 
     @property
     def latest_event(self) -> str:

@@ -200,10 +200,10 @@ class CallTable:
                 call.run = run
         elif event in (RETRY, REMAKE):
             for call in calls:
-                call.failures, call.result = call.failures + 1, NO_RESULT
+                call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
         elif event in (END, STORE, HAND_OVER):
             for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
-                call.result = result
+                call.result, call.notes = result, None
                 if not _needs_arguments(call, event):
                     call.arguments = b""
         if event == END and calls and not calls[0].header.is_step:

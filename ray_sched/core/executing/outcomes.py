@@ -178,6 +178,8 @@ class Outcomes:
         requests = [*map(RunRequest, ids, headers, run.arguments, repeat(scheduler), numbers)]
         for request in requests if in_batch else ():
             request.batch = numbers
+        for request, failures in zip(requests, run.failures, strict=False):
+            request.failures = failures
         scheduler.open.update(zip(numbers, requests, strict=True))
         return requests
 

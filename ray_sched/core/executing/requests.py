@@ -33,6 +33,8 @@ class RunHeader(Header):
         """Empty for the call of a single function."""
         self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
         self.has_limit = bool(self.options.limit)
+        self.is_for_job = self.options.detached
+        """True for a job, and for its steps."""
         self.time_limit_s = self.options.time_limit_ms / 1000
         self.is_causal = fields.consistency != cb.NORMAL
         self.has_next, self.batching = fields.step.has_next, fields.step.batching
@@ -81,6 +83,8 @@ class RunRequest:
     """When a key was found missing to which an argument refers, in seconds of the monotonic clock."""
     shown = ""
     """Its arguments in short."""
+    failures = 0
+    """How many attempts of its call the Ingress has seen fail."""
     is_started = False
     is_cancelled = False
     is_unread = False
@@ -109,6 +113,11 @@ class RunRequest:
     def names(self) -> tuple[str, ...]:
         """The names under which `ray-sched why` finds the request."""
         return self.id, self.function, self.header.dag, self.header.to.key
+
+    @property
+    def attempt(self) -> int:
+        """The number of its call's attempt, from 1."""
+        return self.failures + self.header.fields.repetition + 1
 
     @property
     def is_first(self) -> bool:

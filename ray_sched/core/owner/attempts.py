@@ -201,6 +201,8 @@ class Attempts:
             kind = Outcome.FAILED
         if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
             answer += IS_FINAL
+        if header.is_job and call.notes is not None:
+            answer += call.notes.for_error()
         is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
         self.end(call, Ended(kind, error), Result(answer, is_kept=is_long), now)
 

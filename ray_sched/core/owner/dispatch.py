@@ -452,6 +452,8 @@ class Dispatcher:
             ]
         codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
         message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
+        if any(failures := [whole.failures for whole in wholes]):
+            message.failures.extend(failures)
         if is_batch:
             message.headers.extend([call.header.raw for call in calls])
         constant = _run_fields(None if is_batch else header, functions, codes, pin)

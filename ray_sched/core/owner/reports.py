@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls.blobs import Blobs
-from ray_sched.core.calls.call import Call, Header, Result
+from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
@@ -147,11 +147,15 @@ class RunReports:
         if progress.is_start:
             self._rules.on_started(whole, now)
             return
-        if progress.HasField("item"):
+        is_item, is_line = progress.HasField("item"), bool(progress.lines)
+        if is_item:
             if STREAM not in call.marks:
                 self._table.mark(call, STREAM, now)
             self._table.add_item(call, progress.number, progress.SerializeToString(), now)
-        if header.reply_to:
+        elif (header.options.detached or not is_line) and not whole.has_ended:
+            whole.notes = whole.notes or AttemptNotes()
+            whole.notes.add(progress)
+        if header.reply_to and (is_item or (is_line and header.fields.prints)):
             self._callers.progress((header.caller, header.reply_to), whole.id, progress, now)
 
     def _on_outcome(self, call: Call, outcome: pb.Outcome, now: float) -> None:

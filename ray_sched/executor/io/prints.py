@@ -1,6 +1,7 @@
 """Sends what functions print and log to the Ingress for their callers, and keeps it for `ray-sched logs`.
 
-Each line is sent at once, because the process may end right after it.
+Each line is sent at once, because the process may end right after it. The Ingress also gets the lines and the
+arguments of each job, and keeps them if the job fails.
 """
 
 from __future__ import annotations
@@ -114,6 +115,12 @@ class Prints:
             self._level = level
             set_callers_log_level(level)
 
+    def note_arguments(self, request: RunRequest, shown: str) -> None:
+        """Keep a call's arguments in short, before its function runs."""
+        request.shown = shown
+        if request.header.is_for_job and shown and request.is_first:
+            self._reports.progress_later(request, cb.Progress(arguments=shown))
+
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""
         function = nesting.current()
@@ -155,6 +162,8 @@ class Prints:
     def _send(self, output: _Output, progress: cb.Progress) -> None:
         if output.request.header.prints:
             self._reports.progress(output.request, progress)
+        elif output.request.header.is_for_job:
+            self._reports.progress_later(output.request, progress)
 
 
 class _Copying:

@@ -37,6 +37,8 @@ from ray_sched.wire.sockets import Channels, new_context
 logger = logging.getLogger(__name__)
 
 SOCKETS: Final = 64
+WORK_PERIOD_S: Final = 0.2
+"""Time between two reports of how far the functions are."""
 
 
 class Reports:
@@ -92,6 +94,10 @@ class Reports:
         """Use it through the methods of this class, which hold the lock."""
         self.wants_receipt = False
         self._unsent_bytes = 0
+        self._work: dict[RunRequest, cb.WorkDone] = {}
+        """The latest reports of functions, until they are sent."""
+        self._work_due_at = 0.0
+        self._pid = os.getpid()
         self._state: tuple[object, ...] = ()
         """What the last status contained besides the load."""
         self._serialized_state = b""
@@ -168,9 +174,28 @@ class Reports:
             self.outcomes.progress(request, progress)
             self._send_status(0.0)
 
+    def progress_later(self, request: RunRequest, progress: cb.Progress) -> None:
+        """As `progress`, but with the next status. If this process dies, the next one sends it."""
+        with self._lock:
+            self.outcomes.progress(request, progress)
+
+    def work_done(self, requests: Sequence[RunRequest], work: cb.WorkDone) -> None:
+        """Send how far a function is. A report that comes too soon waits, and a later one replaces it."""
+        if os.getpid() != self._pid:  # a fork must not use these sockets
+            return
+        with self._lock:
+            self._work.update({request: work for request in requests if request.owner is not None})
+            if (now := time.monotonic()) >= self._work_due_at:
+                self.tick(now)
+
     def tick(self, now: float) -> None:
         """Send the outcomes that wait for a long function, and reveal lost reports."""
         with self._lock:
+            if self._work and now >= self._work_due_at:
+                self._work_due_at = now + WORK_PERIOD_S
+                while self._work:
+                    request, work = self._work.popitem()
+                    self.outcomes.progress(request, cb.Progress(work=work))
             self.outcomes.tick(now)
             if self.outcomes.has_news:
                 self._send_status(0.0)

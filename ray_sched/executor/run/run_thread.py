@@ -345,6 +345,7 @@ class RunThread:
         if is_long:  # it may end the process, and then such a result would be lost
             parts.original_answers.await_writes(STORE_S)
         caller = nesting.Caller(0, contextlib.nullcontext, library=parts.library)
+        caller.report_work = self._reports.work_done
         is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
         self.handle_events()
         # Original schedulers expect a status after each one-shot call. A call that waits leaves room.

@@ -145,14 +145,16 @@ class Runner:
             with self._unlocked:
                 if self._shows_arguments:
                     for request, each in zip(run.requests, prepared, strict=True):
-                        request.shown = "" if isinstance(each, Failed) else in_short(*each)
+                        self._prints.note_arguments(
+                            request, "" if isinstance(each, Failed) else in_short(*each)
+                        )
                 return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
         if isinstance(prepared[0], Failed):
             return prepared
         arguments, keywords = prepared[0]
         with self._unlocked:
             if self._shows_arguments:
-                first.shown = in_short(arguments, keywords)
+                self._prints.note_arguments(first, in_short(arguments, keywords))
             if header.traceparent and not is_async:
                 with spans.of_run(name, header.traceparent, first.is_first) as on_error:
                     result = self._call(first, function, library, arguments, keywords)

@@ -183,8 +183,8 @@ def test_cancelling_a_dag_stops_its_running_steps(group: Group) -> None:
 
 
 def test_what_a_step_prints_has_the_id_of_its_dag(group: Group) -> None:
-    (run,) = group.call(DIAMOND, "1")
-    group.nodes[group.tid(run)].outcomes.progress(run, cb.Progress())
+    (run,) = group.call(DIAMOND, "1", prints=20)
+    group.nodes[group.tid(run)].outcomes.progress(run, cb.Progress(lines=["a line"]))
     group.finish(run)
     assert [each.id for message in group.messages for each in message.progress] == ["1"]
 

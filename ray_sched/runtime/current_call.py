@@ -1,0 +1,97 @@
+"""What a function can know and say about the call that it runs for."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, SupportsFloat
+
+from ray_sched.errors import BadMessageError
+from ray_sched.runtime import nesting
+from ray_sched.wire import cloudburst_pb2 as cb
+
+MAX_TEXT: Final = 200
+
+
+@dataclass(frozen=True)
+class Progress:
+    """How far a running call is, as its function has reported with `CurrentCall.progress`."""
+
+    done: float
+    """How much work is done. A whole number is an `int`."""
+    total: float | None
+    """How much work there is in all; None if the function has not said so."""
+    text: str
+    """What the function is doing."""
+
+    def __str__(self) -> str:
+        amount = f"{self.done:,.10g}" + ("" if self.total is None else f" of {self.total:,.10g}")
+        return f"{amount}: {self.text}" if self.text else amount
+
+
+def progress_in(work: cb.WorkDone) -> Progress:
+    total = _plain(work.total) if work.HasField("total") else None
+    return Progress(_plain(work.done), total, work.text)
+
+
+def _plain(number: float) -> float:
+    return int(number) if number.is_integer() else number
+
+
+class CurrentCall:
+    """The call that a function runs for. `ray_sched.current_call` returns it."""
+
+    def __init__(self, function: nesting.Caller | None) -> None:
+        self._requests = () if function is None else function.requests
+        self._report = None if function is None else function.report_work
+        self.id: str = self._requests[0].id if self._requests else ""
+        """The call's id, as `Future.id`. All attempts, and all functions of a DAG, have the same one."""
+        self.attempt: int = self._requests[0].attempt if self._requests else 1
+        """1 for the first attempt, 2 for the first retry, and so on."""
+
+    def progress(self, done: SupportsFloat, total: SupportsFloat | None = None, text: str = "") -> None:
+        """Report how far the function is. Call it as often as you like: five reports a second are sent.
+
+        Args:
+            done: How much work is done, such as a number of rows.
+            total: How much work there is in all, if that is known.
+            text: What the function is doing. Its first 200 characters are shown.
+
+        Raises:
+            BadMessageError: `done` or `total` is no finite number, or `text` is no text.
+        """
+        if not isinstance(text, str):
+            raise BadMessageError(f"progress: give the text as a str, not as a {type(text).__name__}")
+        work = cb.WorkDone(
+            done=_number("done", done),
+            total=None if total is None else _number("total", total),
+            text=text[:MAX_TEXT].encode(errors="replace").decode(),
+        )
+        if self._report is not None:
+            self._report(self._requests, work)
+
+    def __repr__(self) -> str:
+        return f"CurrentCall(id={self.id!r}, attempt={self.attempt})"
+
+
+def _number(name: str, value: SupportsFloat) -> float:
+    if not hasattr(value, "__float__") or not math.isfinite(value):
+        raise BadMessageError(f"progress: {name} = {value!r} is not allowed: give a finite number")
+    return float(value)
+
+
+def current_call() -> CurrentCall:
+    """Return the call that this function runs for.
+
+    Outside of a call, as in a unit test, `id` is empty, `attempt` is 1, and `progress` does nothing. A batch
+    function gets the `id` and `attempt` of its first call, and reports progress for all its calls.
+
+    Example:
+        ```python
+        def export(rows: list[str]) -> None:
+            call = ray_sched.current_call()
+            for number, row in enumerate(rows, 1):
+                call.progress(number, len(rows), row)
+        ```
+    """
+    return CurrentCall(nesting.current())
