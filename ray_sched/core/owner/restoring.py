@@ -26,7 +26,6 @@ from ray_sched.core.calls.states import (
 from ray_sched.core.calls.steps import has_blob_for_next, position_of
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.admission import Admission
-from ray_sched.core.owner.attempts import LONGEST_PAUSE_S
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.slices import Work, in_slices
@@ -131,5 +130,5 @@ class Restoring:
                 self._pauses.pause(call, now, now)
             case Paused(until) if call.header.is_job:
                 self._pauses.pause(call, until, now)
-            case Paused(until):
-                self._pauses.pause(call, min(until, now + 2 * LONGEST_PAUSE_S), now)
+            case Paused(until):  # the clock may have begun anew with the machine
+                self._pauses.pause(call, until - max(0.0, call.changed_at - now), now)

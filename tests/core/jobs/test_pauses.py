@@ -94,3 +94,13 @@ def test_a_raised_pause_that_is_no_time_is_ignored(head: Head, after_s: float) -
 def test_a_wrong_option_is_refused(head: Head, option: list[float]) -> None:
     with pytest.raises(RaySchedError, match="retry_delay_s has the first pause"):
         head.submit("job", retries=1, retry_delay_s=option)
+
+
+def test_the_pause_of_a_plain_call_outlasts_a_restart_of_the_ingress(head: Head) -> None:
+    head.submit("call", detached=False, retries=1)
+    head.fail(HOUR)
+    head.restart_ingress()
+    head.later(HOUR - 10)
+    assert head.running == []
+    head.later(10)
+    assert head.finish_all() == ["call"]
