@@ -44,6 +44,7 @@ from ray_sched.client.uploads.function_maker import (
 )
 from ray_sched.client.uploads.registration import Snapshot, qualified_name
 from ray_sched.code import declarations, sources
+from ray_sched.code.around import with_around
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
 from ray_sched.code.served import Served, with_settings
@@ -160,6 +161,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
     if unknown := options.keys() - known.keys():
         raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
     of_code = {name: options.pop(name, None) for name in _OF_CODE}
+    around = options.pop("around", None)
     changes: Any = {name: value for name, value in options.items() if name in Changes.__annotations__}
     settings = {name: value for name, value in options.items() if name in FunctionOptions.__annotations__}
     of_calls = DEFAULTS.changed(changes) if changes else DEFAULTS
@@ -173,9 +175,8 @@ def function(function: Any = None, /, **options: Any) -> Any:
         name = _name_of(decorated) if name is None else check_name("a function", name)
         imported_at = time.time() if name in _names else max(_BEGAN_AT, _start_of(os.getpid()))
         _names.add(name)
-        declaration = _Declaration(
-            with_settings(decorated, **of_code), {**settings, "name": name}, of_calls, imported_at
-        )
+        code = with_settings(with_around(decorated, around), **of_code)
+        declaration = _Declaration(code, {**settings, "name": name}, of_calls, imported_at)
         if name is not None and declarations.collected is not None:
             declarations.collected[name] = declaration.for_release()
         return DeclaredFunction(declaration)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
 
 import ray_sched
-from tests.control.neighbours import Neighbours
+from ray_sched.cluster import names
+from ray_sched.config import Config
+from ray_sched.executor.executor_server import ExecutorServer
+from tests.control.in_process import group
+from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
@@ -17,10 +21,15 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    folder = tmp_path_factory.mktemp("group")
+    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with ExitStack() as stack:
-        neighbours = Neighbours(stack, tmp_path_factory.mktemp("group"))
-        neighbours.our_executor()
-        yield neighbours.client
+        policy = stack.enter_context(group(config))[names.POLICY]
+        executor = ExecutorServer(config, 0)
+        executor.start()
+        stack.callback(executor.stop)
+        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        yield stack.enter_context(closing(ray_sched.connect(HOST)))
 
 
 def ask_again(after_s: float | None) -> None:

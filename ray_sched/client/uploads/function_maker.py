@@ -12,6 +12,7 @@ from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration
+from ray_sched.code.around import Around, with_around
 from ray_sched.code.served import with_settings
 from ray_sched.wire.codec import check_name
 
@@ -74,6 +75,7 @@ class FunctionOptions(TypedDict, total=False):
     consistency: str
     setup: Callable[[], object] | None
     replicas: int | None
+    around: Around | None
 
 
 class BatchOptions(FunctionOptions, total=False):
@@ -137,6 +139,7 @@ class FunctionMaker(Session):
         batch_wait_s: float | None = None,
         setup: Callable[[], object] | None = None,
         replicas: int | None = None,
+        around: Around | None = None,
     ) -> Any:
         """Return a remote function: calling it runs the function on an executor. Also a decorator.
 
@@ -150,6 +153,8 @@ class FunctionMaker(Session):
             batch_wait_s: Seconds that a smaller batch waits for further calls. Default: 0.
             setup: A function that [runs once](models.md) in an executor, before the first call there.
             replicas: How many executors keep a function with `setup` ready. Default: 1.
+            around: A function that returns a context manager, within which
+                [each attempt](jobs.md#around-each-attempt) runs.
 
         Raises:
             FunctionNotFoundError: No function of that name is registered.
@@ -169,13 +174,13 @@ class FunctionMaker(Session):
         if function is None:
             return partial(
                 self.function, name=name, executor=executor, consistency=consistency, batch_size=batch_size,
-                batch_wait_s=batch_wait_s, setup=setup, replicas=replicas,
+                batch_wait_s=batch_wait_s, setup=setup, replicas=replicas, around=around,
             )  # fmt: skip
         if isinstance(function, RemoteFunction) and function.is_plain:
             function, executor = function.function, executor or function.executor
-        if isinstance(function, RemoteFunction) and (batch_size or setup):
+        if isinstance(function, RemoteFunction) and (batch_size or setup or around):
             function = function.name  # this program does not have its code
-        function = with_settings(function, batch_size, batch_wait_s, setup, replicas)
+        function = with_settings(with_around(function, around), batch_size, batch_wait_s, setup, replicas)
         options = DEFAULTS if executor is None else Options(executor=executor)
         if isinstance(function, str):
             check_name("a function", function)

@@ -1,0 +1,131 @@
+"""The setting `around`: each attempt at a function runs within a context manager.
+
+The function gets a wrapper of its own sort, as from a decorator. So everything else, such as batches, DAGs
+and the pickles of functions, treats it as it treats the function. The context of an async function or a
+generator begins with its first step and ends with its last, in the same task or thread.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    aclosing,
+)
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+from ray_sched.code.served import Served
+from ray_sched.errors import BadMessageError
+from ray_sched.runtime import nesting
+
+Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
+
+
+def with_around(function: Any, around: Around | None) -> Any:
+    """Return a function whose calls run within `around()`. Raises BadMessageError."""
+    if around is None:
+        return function
+    if not callable(function):
+        raise BadMessageError("around belongs to the code: give the Python function")
+    _check(around)
+    if isinstance(function, Served):
+        return Served(with_around(function.__wrapped__, around), function.setup, function.settings)
+    if inspect.iscoroutinefunction(function):
+        wrapper = _of_coroutine(function, around)
+    elif inspect.isasyncgenfunction(function):
+        wrapper = _of_async_generator(function, around)
+    elif inspect.isgeneratorfunction(function):
+        wrapper = _of_generator(function, around)
+    else:
+        wrapper = _of_function(function, around)
+    return functools.update_wrapper(wrapper, function, updated=())
+
+
+def _check(around: Any) -> None:
+    advice = "give a function without calling it, as in around=transaction.atomic"
+    if not callable(around):
+        raise BadMessageError(f"around is a {type(around).__name__}: {advice}")
+    if inspect.isgeneratorfunction(around) or inspect.isasyncgenfunction(around):
+        raise BadMessageError("around is a generator: decorate it with contextmanager or asynccontextmanager")
+    if inspect.iscoroutinefunction(around):
+        raise BadMessageError("around is an async function: give one that returns a context manager")
+    try:
+        inspect.signature(around).bind()
+    except ValueError:  # some built-in functions have no signature
+        return
+    except TypeError as error:
+        raise BadMessageError(f"around gets no arguments ({error}): {advice}") from None
+
+
+# Tracebacks leave out the functions whose names begin with `ray_sched_`.
+
+
+def _of_function(function: Callable[..., Any], around: Around) -> Callable[..., Any]:
+    def ray_sched_around(*args: Any, **keywords: Any) -> Any:
+        with ExitStack() as stack:
+            _enter(stack, around())
+            return _finished(function(*args, **keywords), stack)
+
+    return ray_sched_around
+
+
+def _of_generator(function: Callable[..., Any], around: Around) -> Callable[..., Any]:
+    def ray_sched_around(*args: Any, **keywords: Any) -> Generator[Any, None, Any]:
+        with ExitStack() as stack:
+            _enter(stack, around())
+            return (yield from function(*args, **keywords))
+
+    return ray_sched_around
+
+
+def _of_coroutine(function: Callable[..., Any], around: Around) -> Callable[..., Any]:
+    async def ray_sched_around(*args: Any, **keywords: Any) -> Any:
+        async with AsyncExitStack() as stack:
+            await _enter_async(stack, around())
+            return await function(*args, **keywords)
+
+    return ray_sched_around
+
+
+def _of_async_generator(function: Callable[..., Any], around: Around) -> Callable[..., Any]:
+    async def ray_sched_around(*args: Any, **keywords: Any) -> AsyncGenerator[Any, None]:
+        async with AsyncExitStack() as stack:
+            await _enter_async(stack, around())
+            async with aclosing(function(*args, **keywords)) as items:
+                async for item in items:
+                    yield item
+
+    return ray_sched_around
+
+
+def _finished(result: Any, stack: ExitStack[Any]) -> Any:
+    """Keep the context for a result that has yet to run. A decorator may hide the sort of its function."""
+    if type(result) is CoroutineType:
+        return nesting.library().completed(result)
+    if type(result) not in (GeneratorType, AsyncGeneratorType):
+        return result
+    entered = stack.pop_all()
+    wrap = _of_generator if type(result) is GeneratorType else _of_async_generator
+    return wrap(lambda: result, lambda: entered)()
+
+
+def _enter(stack: ExitStack[Any] | AsyncExitStack[Any], manager: Any) -> None:
+    if isinstance(manager, AbstractContextManager):
+        stack.enter_context(manager)
+    elif isinstance(manager, AbstractAsyncContextManager):
+        raise TypeError("around has returned an async context manager, but the function is not async")
+    else:
+        raise TypeError(f"around has returned a {type(manager).__name__}: return a context manager")
+
+
+async def _enter_async(stack: AsyncExitStack[Any], manager: Any) -> None:
+    if isinstance(manager, AbstractAsyncContextManager):
+        await stack.enter_async_context(manager)
+    else:
+        _enter(stack, manager)
