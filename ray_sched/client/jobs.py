@@ -202,8 +202,8 @@ class Jobs(StoredValues):
             name: The name of the schedule.
             function: A function, a DAG with a name, or the name of a registered function. The jobs have its
                 options, which must not include `key`, `delay_s` or `at`.
-            cron: Minute, hour, day, month and day of the week, such as "30 2 * * *". With six fields, the
-                first one is the second.
+            cron: Minute, hour, day, month and day of the week, such as "30 2 * * *", or a name such as
+                "@daily". With six fields, the first one is the second.
             args: The function's arguments.
             kwargs: Its keyword arguments.
             timezone: The time zone of the expression, such as "Europe/Berlin".

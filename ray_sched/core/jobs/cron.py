@@ -1,4 +1,4 @@
-"""The times of a cron expression in a time zone.
+"""The times of a cron expression in a time zone. It is spelled as in `crontab(5)`, or with a second first.
 
 An expression for all hours follows real time, so its intervals stay the same when the clocks change. Any
 other follows the wall clock: a time that a change repeats counts the first time, and one that it skips counts
@@ -10,11 +10,13 @@ The rules of a zone come from the package `tzdata`, or from the system if that h
 from __future__ import annotations
 
 import contextlib
+import re
 import zoneinfo
 from datetime import datetime, timedelta
 from functools import cache
 from importlib import resources
 from pathlib import Path
+from typing import Final
 from zoneinfo import ZoneInfo
 
 import tzdata  # type: ignore[import-untyped]
@@ -22,13 +24,25 @@ from cronsim import CronSim, CronSimError
 
 from ray_sched.errors import BadMessageError
 
+NICKNAMES: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+_PERIODS: Final = {"seconds": 60, "minutes": 60, "hours": 24, "days": 31, "months": 12, "weekdays": 7}
+"""The attribute of `CronSim` for each of six fields, and after how many values it begins again."""
+
 
 class Cron:
     """Times are Unix seconds."""
 
     def __init__(self, expression: str, timezone: str) -> None:
         """Raises BadMessageError."""
-        self._expression = expression
+        self._expression = _spelled_out(expression)
         try:
             self._zone = _zone(timezone or "UTC")
         except (LookupError, ValueError, OSError):
@@ -36,19 +50,40 @@ class Cron:
                 f"{timezone!r} is not a time zone: give a name such as 'Europe/Berlin' or 'UTC'"
             ) from None
         try:
-            self._is_hourly = len(CronSim(expression, datetime(2000, 1, 1)).hours) == 24
+            self._is_hourly = len(_parsed(self._expression).hours) == 24
         except (CronSimError, ValueError) as error:
             raise BadMessageError(
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day of the month, "
                 "month and day of the week, such as '30 2 * * *'"
             ) from None
 
+    def check_steps(self) -> None:
+        """Raise BadMessageError for a step that is longer than its range: `*/90` minutes would be each hour.
+
+        Only new schedules are checked. Stored ones go on as before.
+        """
+        for position, (name, period) in enumerate(_PERIODS.items()):
+            for term in self._six_fields[position].split(","):
+                values, _, step = term.partition("/")
+                if not step or step == str(period):
+                    continue
+                alone = ["*"] * position + [values if "-" in values else "*"] + ["*"] * (5 - position)
+                most = min(period, len(getattr(_parsed(" ".join(alone)), name)))
+                if not step.isdigit() or int(step) > most:
+                    raise BadMessageError(
+                        f"{term!r} cannot mean every {step} {name}, because its range has only {most}: "
+                        "use a larger unit, as in '0 */2 * * *', or several schedules"
+                    )
+
+    @property
+    def _six_fields(self) -> list[str]:
+        return ["0", *self._expression.split()][-6:]
+
     def after(self, unix_s: float) -> float:
         """Return the first time after this one; 0 if there is none."""
         start = datetime.fromtimestamp(int(unix_s), self._zone)
         if self._is_hourly:  # with six fields, cronsim follows real time
-            fields = ["0", *self._expression.split()][-6:]
-            times = (each.timestamp() for each in CronSim(" ".join(fields), start))
+            times = (each.timestamp() for each in CronSim(" ".join(self._six_fields), start))
         else:
             times = (self._moment_of(each) for each in CronSim(self._expression, start.replace(tzinfo=None)))
         return next((each for each in times if each > unix_s), 0.0)
@@ -70,6 +105,20 @@ class Cron:
             if datetime.fromtimestamp(unix_s, self._zone).replace(tzinfo=None) == wall:
                 return unix_s
             wall = wall.replace(second=0) + timedelta(minutes=1)
+
+
+def _spelled_out(expression: str) -> str:
+    """Return an expression as cronsim reads it. Raises BadMessageError."""
+    nickname = expression.strip().lower()
+    if not nickname.startswith("@"):
+        return re.sub(r"(?i)\b([1-6]|mon|tue|wed|thu|fri|sat)-sun\b", r"\1-7", expression)
+    if nickname not in NICKNAMES:
+        raise BadMessageError(f"{expression!r} is not a cron expression: use {', '.join(NICKNAMES)}")
+    return NICKNAMES[nickname]
+
+
+def _parsed(expression: str) -> CronSim:
+    return CronSim(expression, datetime(2000, 1, 1))
 
 
 @cache

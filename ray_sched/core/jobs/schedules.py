@@ -64,7 +64,9 @@ class Schedules:
             self._ledger.owner.rules.limit_named(options.limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
             raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
-        if not (next_at := Cron(cron, timezone).after(self._ledger.unix_s(now))):
+        times = Cron(cron, timezone)
+        times.check_steps()
+        if not (next_at := times.after(self._ledger.unix_s(now))):
             raise BadMessageError(f"the cron expression {cron!r} has no time in the next 50 years")
         for field in _OF_CALLERS:
             header.ClearField(field)

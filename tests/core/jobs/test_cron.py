@@ -52,10 +52,51 @@ def test_the_latest_missed_time(expression: str, latest: str) -> None:
     assert Cron(expression, "").latest(first, until) == unix_s(f"{latest}+00:00")
 
 
-@pytest.mark.parametrize("expression", ["", "* * * *", "61 * * * *", "0 0 30 2 *", "*/0 * * * *", "@daily"])
+@pytest.mark.parametrize("expression", ["", "* * * *", "61 * * * *", "0 0 30 2 *", "*/0 * * * *", "@reboot"])
 def test_a_wrong_expression(expression: str) -> None:
     with pytest.raises(BadMessageError, match="is not a cron expression"):
         Cron(expression, "")
+
+
+@pytest.mark.parametrize(
+    ("expression", "times"),
+    [
+        ("@hourly", ["07-01 13:00", "07-01 14:00"]),
+        ("@daily", ["07-02 00:00", "07-03 00:00"]),
+        ("@midnight", ["07-02 00:00"]),
+        ("@weekly", ["07-04 00:00", "07-11 00:00"]),
+        ("@MONTHLY", ["08-01 00:00", "09-01 00:00"]),
+        ("0 9 * Aug,dec MON", ["08-02 09:00", "08-09 09:00"]),
+        ("0 9 * * sat-sun", ["07-03 09:00", "07-04 09:00", "07-10 09:00"]),
+        ("0 9 * * 7", ["07-04 09:00"]),
+        ("0 9 5 * fri", ["07-02 09:00", "07-05 09:00", "07-09 09:00"]),  # the day or the weekday
+        ("0 9 */2 * fri", ["07-09 09:00", "07-23 09:00"]),  # with a star, both
+        ("0 9 * * mon#1", ["07-05 09:00", "08-02 09:00"]),
+        ("*/45 * * * *", ["07-01 12:45", "07-01 13:00"]),
+        ("*/60 * * * *", ["07-01 13:00", "07-01 14:00"]),
+        ("0 5/24 * * mon-fri/2", ["07-02 05:00", "07-05 05:00"]),
+    ],
+)
+def test_the_spelling_of_crontab(expression: str, times: list[str]) -> None:
+    cron, at = Cron(expression, ""), unix_s("07-01 12:00+00:00")  # a Thursday
+    cron.check_steps()
+    assert [at := cron.after(at) for _ in times] == [unix_s(f"{each}+00:00") for each in times]
+
+
+@pytest.mark.parametrize("expression", ["@yearly", "@annually"])
+def test_a_yearly_time(expression: str) -> None:
+    new_year = unix_s("01-01 00:00+00:00")
+    assert Cron(expression, "").after(new_year) == new_year + 365 * 86_400
+
+
+@pytest.mark.parametrize(
+    "expression",
+    ["*/90 * * * *", "*/90 * * * * *", "0 */36 * * *", "0 0 1,*/45 * *", "0 0 1 */18 *", "0 0 * * */8",
+     "10-20/30 * * * *", "0 0 * * mon-wed/4", "5/90 * * * *"],
+)  # fmt: skip
+def test_a_step_that_is_longer_than_its_range(expression: str) -> None:
+    with pytest.raises(BadMessageError, match="cannot mean every"):
+        Cron(expression, "").check_steps()
 
 
 @pytest.mark.parametrize("timezone", ["Berlin", "Europe", "/UTC", "x" * 300])

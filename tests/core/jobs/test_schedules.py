@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -133,3 +135,13 @@ def test_a_refused_schedule_changes_nothing(head: Head) -> None:
     with pytest.raises(RaySchedError, match="the disk is full"):
         schedule(head, "* * * * *")
     assert [each.cron for each in listed(head)] == ["0 * * * *"]
+
+
+def test_a_step_that_cannot_hold_is_refused_but_a_stored_one_goes_on(head: Head) -> None:
+    with pytest.raises(RaySchedError, match="cannot mean every 90 minutes"):
+        schedule(head, cron="*/90 * * * *")
+    with mock.patch.object(Cron, "check_steps"):  # as earlier versions did
+        schedule(head, cron="*/90 * * * *")
+    head.down_and_up()
+    head.later(HOUR)
+    assert head.finish_all() == [listed(head)[0].last_job]
