@@ -98,6 +98,8 @@ class Demand(NamedTuple):
     """Executors that must not leave, because their pins would be lost."""
     known: Mapping[Address, str] = MappingProxyType({})
     """All executors that report here, and their kinds."""
+    further: frozenset[str] = frozenset()
+    """The kinds that need one more executor than are known, because all of these refuse some work."""
 
 
 @dataclass
@@ -190,6 +192,8 @@ class Executors:
         self._retire = retire
         self._on_started, self._on_died, self._on_supply = on_started, on_died, on_supply
         self._demand = Demand()
+        self.full: frozenset[str] = frozenset()
+        """The kinds of `Demand.further` that have no room for another executor."""
         self._kinds = {name: _kind(config, name) for name in config.kinds}
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
         """How many executors of all kinds Ray may place."""
@@ -290,6 +294,7 @@ class Executors:
     def _scale(self, now: float) -> None:
         if (releases := self._releases) is not None:
             self._follow(releases, now)
+        self.full = frozenset(kind for kind in self._demand.further if self._is_full(kind, now))
         new = {kind: self._scale_kind(kind, now) for kind in self._kinds}
         if releases is not None:
             running = {
@@ -317,15 +322,16 @@ class Executors:
             if other in self._kinds
         )
         missing = needed - others - len(returning)
+        least = self._with_further(kind) if kind in demand.further else 0
         change = state.scaling.change(
-            missing, placed, now, least=state.least, most=most, makes_room=makes_room
+            missing, placed, now, least=max(least, state.least), most=max(least, most), makes_room=makes_room
         )
         for name in change.withdraw:
             log.info("actor=%s found no room, and is not needed any more", name)
             self._kill(name)
         for name in change.leave:
             self._leave(self._watched[name])
-        if now >= state.start_at and (self._config.ray_address or not state.to_add):
+        if now >= state.start_at and (self._config.ray_address or not state.to_add or least):
             state.is_broken = False
             for _ in range(change.start):
                 self._start(kind, now)
@@ -348,6 +354,27 @@ class Executors:
             self._why(kind, starting, now),
             to_add,
         )
+
+    def _with_further(self, kind: str) -> int:
+        """Return how many executors Ray has to place for `Demand.further`; 0 if there can be no more."""
+        if (state := self._kinds.get(kind)) is None:
+            return 0
+        placed = [each for each in self._watched.values() if each.is_placed and not each.is_leaving]
+        number = 1 + sum(each.kind == kind and each.address in self._demand.known for each in placed)
+        room = min(
+            state.settings.max_count or math.inf, self._most - sum(each.kind != kind for each in placed)
+        )
+        if state.most:
+            return number if number <= room and not state.to_add else 0
+        # The group's own executors have all GPUs of their host.
+        return number if number <= room and not ray_nodes.may_be_full(state.settings, True) else 0
+
+    def _is_full(self, kind: str, now: float) -> bool:
+        if not self._with_further(kind) or self._kinds[kind].error:
+            return True
+        own = [each for each in self._watched.values() if each.is_placed and each.kind == kind]
+        is_waiting = any(each.address is None and now - each.since >= SLOW_S for each in own)
+        return is_waiting and ray_nodes.may_be_full(self._kinds[kind].settings, not self._config.ray_address)
 
     def _lacks_room(self, kind: str, now: float) -> bool:
         """Return whether executors of other kinds may have taken the room for this one."""

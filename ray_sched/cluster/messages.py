@@ -62,6 +62,8 @@ class PinAnswered(NamedTuple):
     success: bool
     name: str
     """`response_id` of the answer."""
+    is_refused: bool = False
+    """Whether the function needs a fresh process."""
 
 
 Event = (

@@ -47,7 +47,16 @@ from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.reservations import Reservations
 from ray_sched.config import Config
 from ray_sched.control.pin_log_file import PinLog
-from ray_sched.core.pins.events import Effect, Forget, Pin, PinRequest, PinsDone, SendPin, SendUnpin
+from ray_sched.core.pins.events import (
+    Effect,
+    Forget,
+    Pin,
+    PinRequest,
+    PinsDone,
+    SendPin,
+    SendRestart,
+    SendUnpin,
+)
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.executor import Address
@@ -312,8 +321,8 @@ class PolicyActor:
                     self._carry_out(self._pinning.on_status(status.address, status.functions, now))
                 elif known is not None:
                     self._carry_out(self._pinning.on_gone(status.address, now))
-            case PinAnswered(success, name):
-                self._carry_out(self._pinning.on_answer(success, name, now))
+            case PinAnswered(success, name, is_refused):
+                self._carry_out(self._pinning.on_answer(success, name, now, is_refused=is_refused))
             case ExecutorTimedOut(address, at):
                 known = self._table.executors.get(address)
                 if known is not None and at >= known.last_seen:
@@ -349,6 +358,9 @@ class PolicyActor:
                 case SendUnpin((ip, tid), function):
                     self._pin_log.add((ip, tid), function)
                     sends.append((ip, tid, "unpin", function.encode()))
+                case SendRestart((ip, tid)):
+                    message = internal_pb2.PinFunction(restarts=True)
+                    sends.append((ip, tid, "pin", message.SerializeToString()))
                 case Forget(address, function):
                     self._pin_log.discard(address, function)
                 case PinsDone(transaction):
@@ -373,8 +385,10 @@ class PolicyActor:
                 self._pinning.needed(),
                 frozenset(self._pinning.holders()),
                 {address: executor.kind for address, executor in table.items()},
+                self._pinning.fresh.further,
             )
         )
+        self._pinning.fresh.full = self._executors.full
 
     # --- called by the threads of the executors and the reservations ---
 

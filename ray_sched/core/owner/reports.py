@@ -123,6 +123,8 @@ class RunReports:
                 continue
             if outcome.kind == pb.Outcome.RETURNED:
                 returned.append(call)
+                if outcome.function:
+                    self._executors.on_refused(session.address, outcome.function, now)
             else:
                 self._on_outcome(call, outcome, now)
         if report.missed:

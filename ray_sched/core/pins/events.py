@@ -45,6 +45,12 @@ class SendUnpin(NamedTuple):
     function: str
 
 
+class SendRestart(NamedTuple):
+    """The executor has to end its process when no function runs."""
+
+    address: Address
+
+
 class Forget(NamedTuple):
     """The executor does not have a function that it was sent."""
 
@@ -61,7 +67,7 @@ class PinsDone(NamedTuple):
     reason: str = ""
 
 
-Effect = SendPin | SendUnpin | Forget | PinsDone
+Effect = SendPin | SendUnpin | SendRestart | Forget | PinsDone
 
 
 def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) -> list[PinRequest]:

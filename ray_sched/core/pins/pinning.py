@@ -10,7 +10,7 @@ What happens to a pin that is
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
 Functions with `setup` have pins, too. The Ingress says how many (`want`). Their time to answer does not pass
-while their executor runs a `setup`.
+while their executor runs a `setup`. A pin that needs a fresh process waits for one (`fresh_processes.py`).
 
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they
 send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
@@ -25,6 +25,7 @@ from dataclasses import replace
 from typing import Final
 
 from ray_sched.core.pins.events import SETUP, Effect, Pin, PinRequest, PinsDone, parse_answer_name
+from ray_sched.core.pins.fresh_processes import FreshProcesses
 from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
@@ -54,6 +55,10 @@ REPAIR_DELAY_S: Final = 0.05
 RETRY_S: Final = 1.0
 RETURN_S: Final = 5.0
 """How long pins that find no executor wait for one that Ray restarts."""
+RESTART_S: Final = 30.0
+"""The same for one that has restarted for them."""
+REPORT_S: Final = 15.0
+"""After a restart, a function is not pinned anew for this long while an executor that had it is silent."""
 
 
 class Pinning:
@@ -78,6 +83,9 @@ class Pinning:
         self._pins = PinTable(self.history)
         self._placement = Placement(self._pins, executors, rng, functions_per_executor)
         self._leftovers = Leftovers(self._pins, executors, self._placement, settle_s)
+        self.fresh = FreshProcesses(self._pins, executors, functions_per_executor, self._would_be_lost)
+        self._recalled: dict[Address, float] = {}
+        """Silent executors that had pins before a restart, and until when pins wait for them."""
         self._rejections = 0
         """Answers without a name that reject a pin, and whose pin is not known yet."""
         self._creations: dict[str, Creation] = {}
@@ -130,8 +138,10 @@ class Pinning:
 
     def holders(self) -> set[Address]:
         """Return the executors that must not leave: their pins would be lost, or the state of these."""
-        pins = self._pins.of(*PLACED)
-        return {p.address for p in pins if self._capacity or p.dag == SETUP or p.request.traits.keeps_state}
+        return {pin.address for pin in self._pins.of(*PLACED) if self._would_be_lost(pin)}
+
+    def _would_be_lost(self, pin: TrackedPin) -> bool:
+        return bool(self._capacity) or pin.dag == SETUP or pin.request.traits.keeps_state
 
     # --- functions with setup ---
 
@@ -163,7 +173,7 @@ class Pinning:
         """Return whether a creation waits for executors that may start."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
-        return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
+        return any(pin.refused or (pin.state is WANTED and not self.to_add[pin.request.kind]) for pin in pins)
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
         """Give up a creation that no client waits for any more."""
@@ -192,6 +202,7 @@ class Pinning:
         self._knows_dags = self._leftovers.knows_replicas = False
         for address, function in sent:
             self._pins.add_lost(address, function, now)
+            self._recalled[address] = now + REPORT_S
 
     def reconcile(
         self, dags: dict[str, list[PinRequest]], creating: Iterable[str], as_of: float, now: float
@@ -232,8 +243,9 @@ class Pinning:
 
     # --- what executors and Ray answer ---
 
-    def on_answer(self, success: bool, name: str, now: float) -> list[Effect]:
-        """An executor answered a pin. `name` is `ip:tid/function` if it names itself."""
+    def on_answer(self, success: bool, name: str, now: float, *, is_refused: bool = False) -> list[Effect]:
+        """An executor answered a pin. `name` is `ip:tid/function` if it names itself. A pin that `is_refused`
+        needs a fresh process."""
         address, function = parse_answer_name(name)
         if address is None:
             self._rejections += not success
@@ -252,6 +264,10 @@ class Pinning:
                 self._leftovers.on_accepted(address, function, now)
         elif success:
             self._accepted(pin, now)
+        elif is_refused:
+            pin.refused |= {address}
+            self._replace(pin, now)
+            self._pins.move(pin, ENDED, now, "has run a setup with other modules")
         else:
             pin.rejected = True
             self._replace(pin, now)
@@ -269,6 +285,8 @@ class Pinning:
             if self._pins.is_ours(pin.address):  # else a status has named the function
                 self._executors.pinned(pin.address, pin.function, now, named=True)
             self._pins.move(pin, HELD, now, "accepted it")
+            if self._would_be_lost(pin):
+                self.fresh.on_accepted(pin.address, now)
 
     def _find_rejected(self, now: float) -> None:
         missing = [pin for pin in self._await_statuses() if pin.missing]
@@ -283,6 +301,7 @@ class Pinning:
 
     def on_status(self, address: Address, functions: tuple[str, ...], now: float) -> list[Effect]:
         self._returning.pop(address, None)
+        self._recalled.pop(address, None)
         # The table keeps a function for a while if the status may be older than the pin.
         known = self._executors.executors[address].functions
         awaited = self._await_statuses()
@@ -302,8 +321,14 @@ class Pinning:
 
     def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
         """An executor left, died, or is silent. `returns`: Ray restarts it."""
-        if returns:
-            self._returning[address] = now + RETURN_S
+        if self.fresh.on_gone(address, now):
+            self._returning[address] = now + RESTART_S
+        elif returns:
+            self._returning.setdefault(address, now + RETURN_S)
+        self._recalled.pop(address, None)
+        # The Ingress may have sent these before it knew of the end.
+        refused = [each for each in self._replicas.refused if address not in each.by]
+        self._replicas = self._replicas._replace(refused=tuple(refused))
         self._pins.named.discard(address)
         for pin in self._pins.of(address):
             pin.reported = False
@@ -361,9 +386,11 @@ class Pinning:
         those that may need an executor for themselves."""
         self._find_rejected(now)
         if self._knows_dags:
+            self.fresh.decide(self._replicas, self._returning, now)
             too_large = {dag for dag in self._creations if not self._may_begin(dag)}
             order = sorted(
-                self._pins.of(WANTED), key=lambda pin: (pin.creation is not None, not pin.request.batching)
+                self._pins.of(WANTED),
+                key=lambda pin: (not pin.goes_first, pin.creation is not None, not pin.request.batching),
             )
             for pin in order:
                 if pin.state is WANTED and now >= pin.due and pin.dag not in too_large:
@@ -386,6 +413,11 @@ class Pinning:
 
     def _place(self, pin: TrackedPin, now: float) -> None:
         """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
+        if pin.creation is None and self._may_be_reported(pin.function, now):
+            return
+        if (pin.refused or pin.goes_first) and (self.fresh.ending(now) or self._returning):
+            pin.tried = frozenset()
+            return
         if pin.dag == SETUP:
             executor = self._placement.choose_for_setup(pin, self._replicas.busy, self._returning)
             self._pins.named.update(() if executor is None else (executor.address,))
@@ -400,12 +432,23 @@ class Pinning:
             self._pins.move(pin, SENT, now, "is asked", executor.address)
         elif self._may_come_free(pin):
             return
+        elif pin.refused and not pin.rejected:
+            pin.tried, pin.due = frozenset(), now + RETRY_S
         elif pin.creation and (pin.rejected or self.to_add[pin.request.kind]):
             self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
         else:
             # A new DAG looks again at each event: an executor may have started.
             due = now if pin.creation or (pin.dag == SETUP and not pin.tried) else now + RETRY_S
             pin.tried, pin.rejected, pin.due = frozenset(), False, due
+
+    def _may_be_reported(self, function: str, now: float) -> bool:
+        """Return whether an executor had a function before a restart, and has not reported since."""
+        return any(
+            now < until
+            and address not in self._executors.executors
+            and any(pin.function == function for pin in self._pins.of(address))
+            for address, until in self._recalled.items()
+        )
 
     def _may_come_free(self, pin: TrackedPin) -> bool:
         return (

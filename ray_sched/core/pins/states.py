@@ -66,6 +66,10 @@ class TrackedPin:
     """Executors that this pin, or one that it replaces, was meant for."""
     rejected: bool = False
     """One of them rejected it or did not answer, so that more executors may not help."""
+    refused: frozenset[Address] = frozenset()
+    """Those whose present process cannot load it: see `fresh_processes.py`."""
+    goes_first: bool = False
+    """One of these has ended. The pins that it held must not claim its next process before this one."""
 
     # What follows is about the executor; a pin that replaces this one begins without it.
     state: PinState = field(default=WANTED, init=False)

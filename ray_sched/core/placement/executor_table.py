@@ -59,6 +59,8 @@ class ExecutorTable(Availability):
         self._checked_at = math.inf
         self.setup_deaths: dict[str, int] = {}
         """By pin: how many executors in a row have ended while they ran its `setup`."""
+        self.refusals: dict[str, dict[Executor, float]] = {}
+        """By function: the executors whose process cannot run it, and when each has last said so."""
 
     # --- statuses ---
 
@@ -284,6 +286,19 @@ class ExecutorTable(Availability):
         self.setup_us = {pin: each for pin, each in self.setup_us.items() if pin in pins}
         self.setup_deaths = {pin: each for pin, each in self.setup_deaths.items() if pin in pins}
 
+    def on_refused(self, address: Address, function: str, now: float) -> None:
+        """Take in that an executor has returned a call, because its function needs another process."""
+        if (executor := self.executors.get(address)) is not None:
+            self.refusals.setdefault(function, {})[executor] = now
+
+    def forget_refusals(self, before: float) -> None:
+        """Forget those from before this time: the function may have other code by now."""
+        recent = {
+            function: {executor: at for executor, at in each.items() if at >= before}
+            for function, each in self.refusals.items()
+        }
+        self.refusals = {function: each for function, each in recent.items() if each}
+
     def _spare_only_holder(self, function: str) -> None:
         """End the back-off of an executor that has become the only one that holds the function."""
         holders = self.functions.get(function, ())
@@ -319,6 +334,8 @@ class ExecutorTable(Availability):
         if executor is not None:
             if pin := executor.loading:
                 self.setup_deaths[pin] = self.setup_deaths.get(pin, 0) + 1
+            for refusing in self.refusals.values():
+                refusing.pop(executor, None)
             for function in list(executor.functions):
                 self._remove_function(executor, function)
             self._set_free(executor, False)

@@ -10,6 +10,7 @@ while its executors are busy.
 4. A function with `setup` goes only to executors that have it ready (`replicas.py`).
 5. In a DAG, a function that keeps state goes only to executors on which it is pinned.
 6. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
+7. A function that an executor has refused gets such a queue, too, and goes to the other executors.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from ray_sched.core.catalog.function_settings import Traits, traits_of
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.replicas import MAX_DEATHS, Replicas, ReplicasWanted
+from ray_sched.core.placement.replicas import MAX_DEATHS, Refusal, Replicas, ReplicasWanted
 from ray_sched.core.policies import Request
 from ray_sched.errors import NoResourcesError
 
 MAX_BATCH_BYTES: Final = 1 << 24
 """Calls with so many bytes of arguments in their message are not joined by a further one."""
+REFUSAL_S: Final = 10.0
+"""After this time, an executor gets the calls of a function again that it has refused."""
 
 
 class Taken(NamedTuple):
@@ -82,7 +85,10 @@ class FunctionQueues:
 
     def needs_steps(self, functions: Iterable[str]) -> bool:
         """Return whether a chain has a function with its own queue, so that no executor can run all of it."""
-        return any(self.has_settings(name) or self._keeps_state(name) for name in functions)
+        refusals = self._executors.refusals
+        return any(
+            self.has_settings(name) or self._keeps_state(name) or name in refusals for name in functions
+        )
 
     def _keeps_state(self, function: str) -> bool:
         return traits_of(function, self._traits).keeps_state
@@ -100,7 +106,8 @@ class FunctionQueues:
             header.is_step and header.fields.step.batching,
         )
         is_pinned = header.is_step and not settings.replicas and self._keeps_state(header.name)
-        if not (settings.batch_size or settings.replicas or is_batching or is_pinned):
+        is_refused = header.name in self._executors.refusals
+        if not (settings.batch_size or settings.replicas or is_batching or is_pinned or is_refused):
             return None
         if settings.replicas:
             self.replicas.on_call(header.name, kind, now)
@@ -148,6 +155,7 @@ class FunctionQueues:
             self.due_at = min(self.due_at, due_at)
             return None
         pin, candidates = self.replicas.ready(name, kind) if settings.replicas else ("", self._others(queue))
+        refusing = table.refusals.get(name, ())
         able = [
             each
             for each in candidates
@@ -156,6 +164,7 @@ class FunctionQueues:
                 or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
             )
             and not (is_small and each.batch_runs)
+            and each not in refusing
         ]
         able = [each for each in able if not each.takes_any] or able
         if (executor := self._choose(queue, able)) is None:
@@ -204,7 +213,21 @@ class FunctionQueues:
         for queue in self._waiting.by_function.values():  # it may have got a `setup` since its calls came
             if self.replicas.settings_of(queue.key.function).replicas:
                 self.replicas.on_call(queue.key.function, queue.kind, now)
-        return self.replicas.wanted(lambda name, kind: self._waiting.number.get((False, name, kind), 0), now)
+        wanted = self.replicas.wanted(
+            lambda name, kind: self._waiting.number.get((False, name, kind), 0), now
+        )
+        refused = tuple(self._refusals())
+        self._executors.forget_refusals(now - REFUSAL_S)
+        return (wanted or ReplicasWanted({}))._replace(refused=refused) if refused else wanted
+
+    def _refusals(self) -> Iterator[Refusal]:
+        table = self._executors
+        for key, queue in self._waiting.by_function.items():
+            able = self.holders(queue) if key.is_pinned else table.reporting[key.kind].items
+            by = frozenset(each.address for each in able if each in table.refusals.get(key.function, ()))
+            has_other_holders = key.is_pinned and len(by) < len(able)
+            if by and not queue.has_setup and not has_other_holders:
+                yield Refusal(key.function, key.kind, by, is_pinned=key.is_pinned)
 
     def take_hopeless(self) -> Iterator[tuple[Call, NoResourcesError]]:
         """Take the calls of functions whose `setup` ends its executors."""

@@ -44,6 +44,19 @@ Key = tuple[str, str]
 """The name of a function or of its pin, and a kind of executor."""
 
 
+class Refusal(NamedTuple):
+    """A function, or a pin, that needs a fresh process."""
+
+    function: str
+    kind: str
+    by: frozenset[Address]
+    is_urgent: bool = True
+    is_pinned: bool = False
+    """Whether its calls may run only where it is pinned."""
+    unable: frozenset[Address] = frozenset()
+    """The executors that cannot take it for other reasons."""
+
+
 class ReplicasWanted(NamedTuple):
     """What the Ingress tells the Policy."""
 
@@ -53,6 +66,10 @@ class ReplicasWanted(NamedTuple):
     """Executors that would not begin to load at once."""
     loading: frozenset[Address] = frozenset()
     """Executors that run a `setup`."""
+    urgent: frozenset[Key] = frozenset()
+    """Pins that no executor has, and for which calls wait, or whose earlier version still serves."""
+    refused: tuple[Refusal, ...] = ()
+    """For the functions without `setup` whose calls wait."""
 
 
 @dataclass
@@ -147,7 +164,7 @@ class Replicas:
         `waiting` returns how many calls of a function wait for a kind of executor.
         """
         self.is_due = False
-        table, numbers = self._executors, dict[Key, int]()
+        table, numbers, urgent = self._executors, dict[Key, int](), set[Key]()
         has_pins = self._find_pinned(now)
         for name, settings in self.public.items():
             if settings.replicas:
@@ -155,6 +172,9 @@ class Replicas:
         self._forget_unused(waiting, now)
         for (name, kind), use in self._uses.items():
             numbers.update(self._numbers(name, kind, use, waiting(name, kind), now))
+            pin = pin_name(name, self.settings_of(name))
+            if not self._holders(pin, kind) and (waiting(name, kind) or self.ready(name, kind)[1]):
+                urgent.add((pin, kind))
         if not numbers and not has_pins:
             return None
         executors = [each for pool in table.reporting.values() for each in pool]
@@ -162,6 +182,7 @@ class Replicas:
             numbers,
             frozenset(each.address for each in executors if each.is_late or each.least_depth),
             frozenset(each.address for each in executors if each.loading),
+            frozenset(urgent),
         )
 
     def _find_pinned(self, now: float) -> bool:

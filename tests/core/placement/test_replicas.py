@@ -7,8 +7,8 @@ from typing import Any
 
 from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
 from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.pins.events import Effect, SendPin, SendUnpin, answer_name
-from ray_sched.core.pins.pinning import Pinning
+from ray_sched.core.pins.events import Effect, SendPin, SendRestart, SendUnpin, answer_name
+from ray_sched.core.pins.pinning import REPORT_S, Pinning
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.replicas import IDLE_S, LINGER_S, ReplicasWanted
 from ray_sched.core.placement.scaling import needed_by_calls
@@ -29,6 +29,9 @@ class Models(Group):
         self.public: dict[str, FunctionSettings] = {}
         self.programs = {"program"}
         self.failing: set[str] = set()
+        self.refusing: dict[int, set[str]] = {}
+        """The pins that the present process of an executor refuses."""
+        self.restarted: list[int] = []
         self.busy = 0.0
         self.pinning: Pinning | None = None
         super().__init__(executors)
@@ -41,16 +44,16 @@ class Models(Group):
         self.dispatcher.functions.replicas.learn(self.public, {})
         self.dispatcher.functions.replicas.is_running = self.programs.__contains__
 
-    def start_policy(self) -> None:
+    def start_policy(self, silent: int | None = None) -> None:
         self.known = ExecutorTable(self.config)
         self.pinning = Pinning(
             self.known, random.Random(1), functions_per_executor=0, pin_timeout_s=PIN_TIMEOUT_S, settle_s=1.0
         )
         self.pinning.recall(
-            [(n.status.address, f) for n in self.nodes.values() for f in n.status.functions], 0
+            [(n.status.address, f) for n in self.nodes.values() for f in n.status.functions], self.now
         )
-        for node in self.nodes.values():
-            self.known.on_status(node.status, self.now)
+        for tid in self.nodes.keys() - {silent}:
+            self.known.on_status(self.nodes[tid].status, self.now)
         self.carry_out(self.pinning.reconcile({}, (), self.now, self.now))
 
     def register(self, name: str, replicas: int, version: int = 1) -> None:
@@ -79,8 +82,14 @@ class Models(Group):
         return runs
 
     def carry_out(self, effects: list[Effect]) -> None:
+        assert self.pinning is not None
         for effect in effects:
-            if isinstance(effect, SendPin):
+            if isinstance(effect, SendRestart):
+                self.restarted.append(effect.address[1])
+            elif isinstance(effect, SendPin) and effect.function in self.refusing.get(effect.address[1], ()):
+                name = answer_name(effect.address, effect.function)
+                self.carry_out(self.pinning.on_answer(False, name, self.now, is_refused=True))
+            elif isinstance(effect, SendPin):
                 assert effect.has_setup
                 assert self.loading.setdefault(effect.address[1], effect.function) == effect.function
                 self.report(effect.address[1])
@@ -112,11 +121,12 @@ class Models(Group):
             self.carry_out(self.pinning.on_answer(True, answer_name(("10.0.0.1", tid), pin), self.now))
         return runs
 
-    def kill(self, tid: int) -> None:
-        """Kill an executor. Its next process reports after a second."""
+    def kill(self, tid: int, *refused: str) -> None:
+        """Kill an executor. Its next process reports after a second, and refuses these pins."""
         assert self.pinning is not None
         node = self.nodes[tid]
         self.loading.pop(tid, None)
+        self.refusing[tid] = {*refused}
         node.status, node.is_cut = node.status._replace(functions=()), True
         self.table.died(node.status.address)
         self.known.died(node.status.address)
@@ -289,3 +299,18 @@ def test_replicas_follow_a_lasting_load_although_no_call_waits() -> None:
     assert call_for(15, busy=0.95) == 2
     assert call_for(2 * int(IDLE_S), busy=0.45) == 2
     assert call_for(2 * int(IDLE_S), busy=0.2) == 1
+
+
+def test_a_restarted_policy_pins_nothing_while_an_executor_that_had_the_function_has_not_reported() -> None:
+    group = Models(3, f=2)
+    group.ready()
+    group.start_policy(silent=1)
+    group.later(5)
+    assert not group.loading
+    group.set_pins(1, {"f~v1"})
+    group.later(2 * REPORT_S)
+    assert (group.loading, group.all_pins()) == ({}, [("f~v1",), ("f~v1",), ()])
+
+    group.start_policy(silent=1)
+    group.later(REPORT_S + 1)
+    assert group.loading == {2: "f~v1"}
