@@ -67,6 +67,7 @@ class Changes(TypedDict, total=False):
     at: datetime | None
     limit: str | None
     lock: str | None
+    max_waiting: int | None
 
 
 @dataclass(frozen=True)
@@ -168,6 +169,15 @@ class Options:
         Where.HTTP | Where.BY_NAME,
         "Calls with the same lock run one at a time, in the order of their acceptance. See "
         "[Locks](limits.md#locks).",
+    )
+    max_waiting: int | None = _option(
+        None,
+        Number(1, 2**32 - 1, "give a whole number, 1 or more", is_whole=True, caps=True),
+        "max_waiting",
+        Where.BY_NAME,
+        "The group takes the call only if fewer calls of its function wait. Otherwise HTTP gets status 503, "
+        "`enqueue` raises `QueueFullError`, and other calls "
+        "[wait in their program](http.md#too-many-requests).",
     )
 
     def __post_init__(self) -> None:

@@ -100,7 +100,7 @@ class Function(_message.Message):
     def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class RemoteError(_message.Message):
-    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "arguments", "prints", "retry_after_s")
+    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "arguments", "prints", "retry_after_s", "http_status")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RAISED: _ClassVar[RemoteError.Cause]
@@ -131,6 +131,7 @@ class RemoteError(_message.Message):
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     PRINTS_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_S_FIELD_NUMBER: _ClassVar[int]
+    HTTP_STATUS_FIELD_NUMBER: _ClassVar[int]
     cause: RemoteError.Cause
     pickled: bytes
     traceback: str
@@ -141,7 +142,8 @@ class RemoteError(_message.Message):
     arguments: str
     prints: _containers.RepeatedScalarFieldContainer[str]
     retry_after_s: float
-    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ...) -> None: ...
+    http_status: int
+    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ..., http_status: _Optional[int] = ...) -> None: ...
 
 class BlobRef(_message.Message):
     __slots__ = ("name", "size", "machines", "origins", "key")
@@ -166,7 +168,14 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "items", "joined", "joint", "blob", "input")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "items", "joined", "joint", "blob", "input")
+    class AnnotationNamesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     BODY_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +187,7 @@ class Value(_message.Message):
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
     DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
     SETUP_FIELD_NUMBER: _ClassVar[int]
+    ANNOTATION_NAMES_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -194,12 +204,13 @@ class Value(_message.Message):
     variables: _containers.RepeatedCompositeFieldContainer[Variable]
     data_bytes: int
     setup: bytes
+    annotation_names: _containers.ScalarMap[str, bytes]
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
     joint: bytes
     blob: BlobRef
     input: str
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
 
 class Arguments(_message.Message):
     __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs")

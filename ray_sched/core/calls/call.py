@@ -92,7 +92,7 @@ class Header:
         self.options = options = fields.options
         self.name, self.is_dag, self.depth = fields.name, fields.is_dag, fields.depth
         self.priority, self.key, self.kind = options.priority, options.key, options.kind
-        self.retries = options.retries
+        self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.is_step = fields.HasField("step")
         self.is_continued = bool(fields.continuation.name)

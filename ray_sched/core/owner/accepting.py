@@ -14,6 +14,7 @@ from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import END, FORGET, GONE, IN_QUEUE, RETURN, Ended, NeedsArguments
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
@@ -50,6 +51,8 @@ class QueueLimits:
         """Return for how many new calls there is room. A call that need not wait always fits."""
         if header.depth:  # its caller blocks an executor
             return len(arguments)
+        if header.max_waiting and not (arguments := arguments[: self._room_of_function(header)]):
+            return 0
         calls, size = self._waiting()
         free_calls, free_bytes = self._limits.max_waiting_calls - calls, self._limits.max_waiting_bytes - size
         if len(arguments) <= free_calls and sum(map(len, arguments)) <= free_bytes:
@@ -60,7 +63,19 @@ class QueueLimits:
             return 1
         return fitting
 
-    def error(self) -> QueueFullError:
+    def _room_of_function(self, header: Header) -> int:
+        """Return how many further calls `max_waiting` allows. Those that wait for inputs do not count."""
+        own = header.is_dag, header.name
+        queued = sum(number for key, number in self._dispatcher.waiting.number.items() if key[:2] == own)
+        return max(0, header.max_waiting - queued - self._rules.number.get(own, 0))
+
+    def error(self, header: Header, accepted: int) -> QueueFullError:
+        """Return why a call does not fit, after so many of its batch were `accepted`."""
+        if header.max_waiting and self._room_of_function(header) <= accepted:
+            name = header.name.partition(GENERATED_MARK)[0]
+            return QueueFullError(
+                f"{header.max_waiting} calls of {name!r} wait (max_waiting): try again later"
+            )
         calls, size = self._waiting()
         return QueueFullError(
             f"the queue is full: {calls} calls of {size} bytes wait for executors; try again later, or raise "
@@ -149,7 +164,7 @@ class Accepting:
         fitting = self._fitting(header, arguments, now, is_held=False)
         refusals: Refusals = []
         if fitting < len(ids):
-            refusals += zip(ids[fitting:], itertools.repeat(self._why_full(header)))
+            refusals += zip(ids[fitting:], itertools.repeat(self._why_full(header, fitting)))
             ids, arguments = ids[:fitting], arguments[:fitting]
         if ids:
             calls = self._table.add(header, ids, arguments, now, turn)
@@ -205,12 +220,12 @@ class Accepting:
             return 0
         return self._limits.fitting(header, arguments, now, is_held=is_held)
 
-    def _why_full(self, header: Header) -> QueueFullError:
+    def _why_full(self, header: Header, accepted: int = 0) -> QueueFullError:
         if self._mode.waits_for_store(header):
             return QueueFullError(
                 "the store does not answer, and too many results wait for it: try again later"
             )
-        return self._limits.error()
+        return self._limits.error(header, accepted)
 
     def due_at(self, header: Header, accepted_at: float) -> float:
         """Return when a call may have its first attempt."""

@@ -157,11 +157,17 @@ class CallOwner:
         Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
         the calls whose results it needs.
         """
-        refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
-        self._pass_on(now)
-        if not inputs:  # later calls of this message may need them, and decide where they should run
+        while True:
+            refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
+            self._pass_on(now)
+            if inputs:  # later calls of this message may need them, and decide where they should run
+                return refusals
             self.send_waiting(now)
-        return refusals
+            if not (header.max_waiting and 0 < len(refusals) < len(ids)):
+                return refusals
+            # Calls that were sent at once do not wait, so further ones may fit now.
+            by_id = dict(zip(ids, arguments, strict=True))
+            ids, arguments = [id for id, _ in refusals], [by_id[id] for id, _ in refusals]
 
     def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
         """Give an open call arguments that need no files. Raises BadMessageError."""

@@ -122,6 +122,8 @@ class Rules:
         self.waiting: dict[Call, int] = {}
         """The calls that are held here, each with the size of its arguments."""
         self.bytes = 0
+        self.number: dict[tuple[bool, str], int] = {}
+        """How many calls are held here, by `is_dag` and name."""
         self.new_starts: list[Start] = []
         """For the disk. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
@@ -226,7 +228,18 @@ class Rules:
         if call not in self.waiting:
             self.waiting[call] = len(call.arguments)
             self.bytes += len(call.arguments)
+            self._count_held(call, 1)
         self._go_on(call)
+
+    def _stop_holding(self, call: Call) -> None:
+        if call in self.waiting:
+            self.bytes -= self.waiting.pop(call)
+            self._count_held(call, -1)
+
+    def _count_held(self, call: Call, added: int) -> None:
+        key = call.header.is_dag, call.header.name
+        if number := self.number.pop(key, 0) + added:
+            self.number[key] = number
 
     def _go_on(self, call: Call) -> None:
         if call.header.lock:
@@ -309,7 +322,7 @@ class Rules:
             heapq.heappush(self._timers, (at, next(self._serials), limit))
 
     def _take(self, call: Call) -> Call:
-        self.bytes -= self.waiting.pop(call, 0)
+        self._stop_holding(call)
         if (lock := self.locks.get(call.header.lock)) is not None:
             lock.holder = call
         if (limit := self.limits.get(call.header.limit)) is not None:
@@ -336,7 +349,7 @@ class Rules:
         """Follow a transition of a call."""
         lock, state = self.locks.get(call.header.lock), call.state
         if not isinstance(state, NeedsRules):
-            self.bytes -= self.waiting.pop(call, 0)
+            self._stop_holding(call)
             if (limit := self.limits.get(call.header.limit)) is not None:
                 limit.waiting.pop(call, None)
         if isinstance(state, Sent) and lock is not None:

@@ -60,6 +60,17 @@ def test_a_full_queue_refuses_the_calls_that_do_not_fit_but_no_nested_ones(limit
     assert [*group.calls] == ["runs", "1", "2", "nested"]
 
 
+def test_max_waiting_counts_only_the_waiting_calls_of_its_function() -> None:
+    group = Group(3)
+    refusals = group.owner.submit(header(max_waiting=2), [*"1234567"], [b""] * 7, group.now)
+    assert [(id, type(error)) for id, error in refusals] == [("6", QueueFullError), ("7", QueueFullError)]
+    assert "2 calls of 'f' wait (max_waiting)" in str(refusals[0][1])
+    group.call("g", "other", max_waiting=1)
+    assert group.cancel("5")
+    group.call("f", "6", max_waiting=2)
+    assert {"other", "6"} <= group.calls.keys()
+
+
 def test_a_call_that_is_larger_than_the_queue_runs_on_an_idle_executor() -> None:
     assert Group(1, **{"scheduler.max_waiting_bytes": 2000}).call("f", "large", bytes(3000))
 

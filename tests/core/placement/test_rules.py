@@ -267,3 +267,15 @@ def test_a_job_with_a_long_pause_keeps_its_lock(head):
         head.later(1)
         head.later(3600)
     assert head.finish_all() == ["a", "b"]
+
+
+def test_calls_that_wait_for_a_limit_count_against_max_waiting():
+    group = limited(concurrency=1)
+    (run,) = group.call(limit="api", max_waiting=1)
+    group.call(limit="api", max_waiting=1)
+    with pytest.raises(QueueFullError, match="max_waiting"):
+        group.call(limit="api", max_waiting=1)
+    (run,) = group.finish(run)
+    group.call(limit="api", max_waiting=1)
+    group.finish(*group.finish(run))
+    assert not group.owner.rules.number
