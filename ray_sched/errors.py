@@ -1,7 +1,7 @@
 """All errors of this package.
 
-Subclasses of `RefusedError` are the cluster's replies to requests. Each error has one string as its argument,
-so that it can be pickled between actors.
+Subclasses of `RefusedError` are the cluster's replies to requests. Each error passes its arguments to
+`Exception`, so that it can be pickled between actors.
 """
 
 from __future__ import annotations
@@ -136,6 +136,33 @@ class Retry(RaySchedError):
             raise BadMessageError(f"after_s = {after_s!r} is not allowed: give seconds, from 0 to a billion")
         super().__init__(reason or "the function asks for another attempt, which takes one of its `retries`")
         self.after_s = after_s
+
+
+class HttpError(RaySchedError):
+    """A function raises this to answer an HTTP request with a status of its own.
+
+    A caller in Python gets the error itself. With a status below 500, the call has no further attempt.
+
+    Args:
+        status: From 400 to 599.
+        detail: What the caller is told.
+
+    Example:
+        ```python
+        @ray_sched.function
+        def price(item: str) -> int:
+            raise ray_sched.HttpError(404, f"there is no item {item}")
+        ```
+    """
+
+    def __init__(self, status: int, detail: str = "") -> None:
+        if not isinstance(status, int) or not 400 <= status <= 599:
+            raise BadMessageError(f"status = {status!r} is not allowed: give a number from 400 to 599")
+        self.status, self.detail = int(status), str(detail)
+        super().__init__(self.status, self.detail)
+
+    def __str__(self) -> str:
+        return self.detail or f"status {self.status}"
 
 
 class NoResourcesError(RefusedError):

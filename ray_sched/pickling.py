@@ -7,6 +7,7 @@ and work for modules with locks, connections and other objects that cannot be pi
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import io
@@ -296,6 +297,14 @@ def _reduce_cached(function: Any) -> Any:
 
 
 cloudpickle.CloudPickler.dispatch_table[_CACHED] = _reduce_cached
+
+
+def _reduce_missing(missing: object) -> Any:
+    """The fields of a dataclass have this object for "no default". A copy would count as a default."""
+    return Variable("dataclasses", "MISSING").__reduce__()
+
+
+cloudpickle.CloudPickler.dispatch_table[type(dataclasses.MISSING)] = _reduce_missing
 
 for _name in pathlib.__all__:  # Python 3.13 writes the name of a module that other versions do not have
     getattr(pathlib, _name).__module__ = "pathlib"

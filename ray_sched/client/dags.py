@@ -89,7 +89,7 @@ class _Registration:
                 # replaces. So the arguments of a public DAG go to a function whose name never changes.
                 source = arguments_of(self.title)
                 given = tracing.arguments_function((self.title, self.signature))
-                functions.append(build_function(given, source))
+                functions.append(build_function(given, source, annotated=self.function))
                 inputs[source] = list(range(len(self.signature.parameters)))
             function_of: dict[int, str] = {}
             """The function that makes each call, by the call's number."""

@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 import inspect
 import pickle
+from collections.abc import Mapping
 from typing import Any, Final
 
 from ray_sched import pickling
 from ray_sched.code import process_objects, sources, variables
+from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import Captured
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
@@ -42,11 +44,13 @@ def build_function(
     *,
     expires: bool = False,
     large: list[Piece] | None = None,
+    annotated: Any = None,
 ) -> cb.Function:
     """Return the message that registers a function, or a class as `(cls, args)`.
 
     `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
-    of the message, if that is given. Raises BadMessageError.
+    of the message, if that is given. `annotated` is the function from which this one has its signature.
+    Raises BadMessageError.
     """
     check_name("a function", name)
     body = _checked(function, name)
@@ -72,7 +76,9 @@ def build_function(
                 value.body = _with_code(body, name)
         else:
             value = cb.Value(body=code)
-        signature = "" if expires else signature_of(body)
+        names = {} if expires else names_in(annotated or body)
+        signature = "" if expires else signature_of(body, names)
+        value.annotation_names.update(_pickles_of(names))
     except OtherPythonError:
         raise
     except Exception as error:
@@ -95,6 +101,15 @@ def build_function(
     process_objects.warn(name)
     message.body = body
     return message
+
+
+def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:
+    """Leave out what cannot be pickled: the function runs without it."""
+    pickles = {}
+    for name, value in names.items():
+        with contextlib.suppress(Exception):
+            pickles[name] = pickling.dumps_by_name(value, PROTOCOL)[0]
+    return pickles
 
 
 def _setup_by_name(body: Any) -> bytes:

@@ -2,64 +2,63 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import inspect
 import json
-import math
-import types
-import typing
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Sequence
+import sys
+from collections.abc import Mapping
 from typing import Any, Final
 
-from ray_sched.code.served import Served
+from ray_sched.code.annotations import EMPTY, callers_signature, doc_of, is_known, names_in, result_of
+from ray_sched.code.type_outlines import OutlineReader, OutlineWriter, is_json_constant
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION, Traits
 
 SIGNATURES: Final = "ray_sched/signatures/"
 """The beginning of the keys under which the key-value store has signatures, before a function's name."""
 
-_TYPES: Final = {
-    int: "integer",
-    float: "number",
-    str: "string",
-    bool: "boolean",
-    list: "array",
-    dict: "object",
-    type(None): "null",
-}
 _MAX_TEXT: Final = 2000
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-def signature_of(function: Any) -> str:
+def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
     """Return the signature of a function, or of a tuple `(cls, args)`, as a client registers it.
 
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
-    `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; and the
-    `result`'s schema. A schema is empty if the type is not known. A class has `is_class`, too. Functions
-    without a signature have "".
+    `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; the `result`'s
+    schema; and the `definitions` to which schemas refer. A schema is empty if the type is not known. A class
+    has `is_class`, too. Functions without a signature have "".
+
+    A process that has not imported pydantic writes `outlines` of the types, and `with_schemas` makes the
+    schemas later. `names` are those from `names_in`, if they are known.
     """
-    left_out = 1  # the library
-    is_class = isinstance(function, tuple)
-    if is_class:
-        function, left_out = function[0].run, 2
-    elif getattr(function, "is_plain", False) and hasattr(function, "function"):
-        function, left_out = function.function, 0
-    signature = _signature(function)
+    names = names_in(function) if names is None else names
+    signature = callers_signature(function, names)
     if signature is None:
         return ""
-    if isinstance(function, Served):
-        signature = _of_one_item(signature) if function.settings.batch_size else signature
-        function = function.__wrapped__
-    parameters = list(signature.parameters.values())
-    if left_out and parameters and parameters[0].kind != inspect.Parameter.VAR_POSITIONAL:
-        parameters = parameters[left_out:]
-    text = str(signature.replace(parameters=parameters))
-    doc = (inspect.getdoc(function) or "") if inspect.isroutine(function) else ""
-    described = {
-        "text": text[:_MAX_TEXT],
-        "doc": " ".join(doc.partition("\n\n")[0].split())[:_MAX_TEXT],
-        "parameters": [_described(parameter) for parameter in parameters],
-        "result": schema_of(signature.return_annotation),
+    described: dict[str, Any] = {
+        "text": str(signature)[:_MAX_TEXT],
+        "doc": " ".join(doc_of(function).partition("\n\n")[0].split())[:_MAX_TEXT],
+        "parameters": [_described(parameter) for parameter in signature.parameters.values()],
+        "result": {},
     }
-    return json.dumps({**described, "is_class": True} if is_class else described)
+    types = [*(each.annotation for each in signature.parameters.values()), result_of(signature)]
+    if any(map(is_known, types)) and "pydantic" in sys.modules:
+        _add_schemas(described, types, names)
+    elif any(map(is_known, types)):
+        writer = OutlineWriter(names)
+        described["outlines"] = {"types": [*map(writer.outline, types)], "classes": writer.classes}
+    return json.dumps({**described, "is_class": True} if isinstance(function, tuple) else described)
+
+
+def with_schemas(described: dict[str, Any]) -> dict[str, Any]:
+    """Return a parsed signature with schemas in place of its outlines."""
+    described = copy.deepcopy(described)
+    if (outlines := described.pop("outlines", None)) is not None:
+        with contextlib.suppress(Exception):  # any client can write any signature
+            reader = OutlineReader(outlines["classes"])
+            _add_schemas(described, [*map(reader.type_of, outlines["types"])], {})
+    return described
 
 
 def traits_in(signature: bytes) -> Traits:
@@ -72,59 +71,20 @@ def traits_in(signature: bytes) -> Traits:
         return ORIGINAL_FUNCTION
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
-    for evaluates in (True, False):  # annotations may name what exists for type checkers only
-        try:
-            return inspect.signature(function, eval_str=evaluates)
-        except Exception:
-            continue
-    return None
-
-
-def _of_one_item(signature: inspect.Signature) -> inspect.Signature:
-    """Return how the callers of a batch function call it."""
-    parameters = [
-        each.replace(annotation=_item_of(each.annotation)) for each in signature.parameters.values()
-    ]
-    return signature.replace(parameters=parameters, return_annotation=_item_of(signature.return_annotation))
-
-
-def _item_of(annotation: Any) -> Any:
-    """Return the type of a list's items, without the exceptions that stand for failed ones."""
-    if typing.get_origin(annotation) not in (list, Sequence) or not typing.get_args(annotation):
-        return inspect.Parameter.empty
-    item = typing.get_args(annotation)[0]
-    if typing.get_origin(item) not in (typing.Union, types.UnionType):
-        return item
-    results = [each for each in typing.get_args(item) if BaseException not in getattr(each, "__mro__", ())]
-    return typing.Union[tuple(results)] if results else item  # noqa: UP007  # their number varies
-
-
 def _described(parameter: inspect.Parameter) -> dict[str, Any]:
-    schema = schema_of(parameter.annotation)
-    default = parameter.default
-    is_variadic = parameter.kind in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    if type(default) in (int, str, bool) or (type(default) is float and math.isfinite(default)):
-        schema["default"] = default
     return {
         "name": parameter.name,
         "kind": parameter.kind.name,
-        "required": default is inspect.Parameter.empty and not is_variadic,
-        "schema": schema,
+        "required": parameter.default is EMPTY and parameter.kind not in _VARIADIC,
+        "schema": {"default": parameter.default} if is_json_constant(parameter.default) else {},
     }
 
 
-def schema_of(annotation: Any) -> dict[str, Any]:
-    """Return the JSON schema of a type; an empty one, which allows everything, for unknown types."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in (typing.Union, types.UnionType):
-        schemas = [schema_of(argument) for argument in arguments]
-        return {"anyOf": schemas} if all(schemas) else {}
-    if origin in (list, Iterator, Generator, AsyncIterator, AsyncGenerator) and arguments:
-        return {"type": "array", "items": schema_of(arguments[0])}
-    if origin is dict:
-        return {"type": "object", "additionalProperties": schema_of(arguments[1])}
-    known = _TYPES.get(annotation) if isinstance(annotation, type) else None
-    if annotation is None:
-        known = "null"
-    return {"type": known} if known else {}
+def _add_schemas(described: dict[str, Any], types: list[Any], names: Mapping[str, Any]) -> None:
+    """`types` has those of the parameters, and then that of the result."""
+    from ray_sched.code.json_types import schemas_of
+
+    schemas, described["definitions"] = schemas_of(types[:-1], types[-1], names)
+    described["result"] = schemas.pop()
+    for parameter, schema in zip(described["parameters"], schemas, strict=True):
+        parameter["schema"] = schema | parameter["schema"]

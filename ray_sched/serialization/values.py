@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import io
 import json
 import pickle
 import pickletools
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched import pickling
 from ray_sched.blobs import shared_files
@@ -22,6 +23,9 @@ from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited, original_error, parse
+
+if TYPE_CHECKING:
+    from pydantic_core import SchemaSerializer
 
 MAX_ERROR_BYTES: Final = 1_000_000
 """Larger values are not checked for errors."""
@@ -140,11 +144,11 @@ def from_content(content: shared_files.Content) -> Any:
 
 
 def to_json_value(obj: Any) -> cb.Value:
-    """Return an object as JSON. Bytes stay bytes, arrays become lists, and images and plots become PNG files.
+    """Return an object as JSON. Bytes stay bytes, and images and plots become PNG files.
 
-    NaN and infinite numbers become null, because JSON does not have them. Raises TypeError for other objects.
+    NaN and infinite numbers become null, because JSON does not have them. Raises as `json_of` does.
     """
-    if isinstance(obj, (bytes, bytearray, memoryview)):
+    if isinstance(obj, _BYTES_TYPES):
         return cb.Value(body=bytes(obj), type=cb.BYTES)
     image = getattr(obj, "_repr_png_", None)  # notebooks use this method, too
     if callable(image) and (body := image()) is not None:
@@ -153,25 +157,58 @@ def to_json_value(obj: Any) -> cb.Value:
         file = io.BytesIO()
         save(file, format="png")
         return cb.Value(body=file.getvalue(), type=cb.BYTES)
-    text = _ENCODER.encode(obj)
+    text = json_of(obj)
     if "NaN" in text or "Infinity" in text:
         text = json.dumps(json.loads(text, parse_constant=lambda name: None))
     return cb.Value(body=text.encode(), type=cb.JSON)
 
 
-def _plain_of(obj: Any) -> Any:
-    if hasattr(obj, "tolist"):  # an array or one of its items
-        is_time = getattr(getattr(obj, "dtype", None), "kind", "") in ("M", "m")  # or it loses its unit
-        return (obj.astype(str) if is_time else obj).tolist()
-    if dataclasses.is_dataclass(obj) and not isinstance(obj, type):
-        return dataclasses.asdict(obj)
+def is_sent_as_bytes(obj: Any) -> bool:
+    """Return whether `to_json_value` takes an object for bytes or an image."""
+    return isinstance(obj, _BYTES_TYPES) or hasattr(obj, "_repr_png_") or hasattr(obj, "savefig")
+
+
+def json_of(obj: Any) -> str:
+    """Return an object as JSON. Raises TypeError unless pydantic or `plain_of` knows all of its parts."""
+    try:
+        return _ENCODER.encode(obj)
+    except TypeError:  # the keys of a dictionary may be dates, for example
+        return _ENCODER.encode(_by_pydantic(obj))
+
+
+def plain_of(obj: Any) -> Any:
+    """Return a list or a number for what pydantic does not know: arrays and their items. Raises TypeError."""
+    if not hasattr(obj, "tolist"):
+        raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
+    is_time = getattr(getattr(obj, "dtype", None), "kind", "") in ("M", "m")  # or it loses its unit
+    return (obj.astype(str) if is_time else obj).tolist()
+
+
+def _encodable(obj: Any) -> Any:
+    if hasattr(obj, "tolist"):
+        return plain_of(obj)
     if isinstance(obj, (set, frozenset)):
-        return sorted(obj)
-    raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
+        with contextlib.suppress(TypeError):
+            return sorted(obj)
+    # In Python's form, the sets in a dataclass come back here.
+    is_record = dataclasses.is_dataclass(obj) and not isinstance(obj, type)
+    return _by_pydantic(obj, "python" if is_record else "json")
 
 
+def _by_pydantic(obj: Any, mode: str = "json") -> Any:
+    return _any_serializer().to_python(obj, mode=mode, by_alias=True, fallback=plain_of)
+
+
+@functools.cache
+def _any_serializer() -> SchemaSerializer:
+    from pydantic_core import SchemaSerializer  # calls from Python do not load it
+
+    return SchemaSerializer({"type": "any"})
+
+
+_BYTES_TYPES: Final = (bytes, bytearray, memoryview)
 _AS_JSON: Final = cb.Value(type=cb.JSON).SerializeToString()
-_ENCODER: Final = json.JSONEncoder(default=_plain_of)
+_ENCODER: Final = json.JSONEncoder(default=_encodable)
 
 
 def dumps(obj: Any, *, by_name: bool = False) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 import logging
+import re
 import shlex
 import time
 from collections.abc import Iterable, Mapping
@@ -13,7 +14,7 @@ from urllib.parse import quote
 
 from ray_sched.client.calls.option_values import MAX_HTTP_NAME
 from ray_sched.client.options import Where, options_in
-from ray_sched.code.signatures import SIGNATURES
+from ray_sched.code.signatures import SIGNATURES, with_schemas
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
@@ -27,6 +28,7 @@ Signature = dict[str, Any]
 _AGE_S: Final = 5.0
 """Time after which signatures are read again."""
 
+_SCHEMAS: Final = "#/components/schemas/"
 _PROBLEM: Final = {
     "type": "object",
     "properties": {
@@ -54,6 +56,7 @@ _STATE: Final = {
         "next_attempt_at": {"type": "number", "description": "When its pause ends, in Unix seconds"},
         "result": {"description": "The result as JSON; bytes are a `data:` URL"},
         "error": {"type": "string"},
+        "status": {"type": "integer", "description": "That of an HttpError"},
         "traceback": {"type": "string"},
     },
     "required": ["id", "state"],
@@ -124,13 +127,16 @@ def _parsed(body: bytes) -> Signature:
                 return {}
             _ = parameter["kind"], parameter["required"]
         is_whole = isinstance(found["text"], str) and isinstance(found["doc"], str)
-        return found if is_whole and isinstance(found["result"], dict) else {}
+        is_whole &= isinstance(found["result"], dict) and isinstance(found.get("definitions", {}), dict)
+        return found if is_whole else {}
     except (ValueError, KeyError, TypeError, RecursionError):
         return {}
 
 
 def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dict[str, Any]:
     """Return the OpenAPI document."""
+    schemas: dict[str, Any] = {}
+    functions = {name: _sharing(schemas, name, signature) for name, signature in functions.items()}
     paths: dict[str, Any] = {
         f"/functions/{quote(name, safe='')}": {"post": _function(name, signature)}
         for name, signature in functions.items()
@@ -173,9 +179,32 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
             "description": "Functions and DAGs of a scheduler group.",
         },
         "paths": paths,
-        "components": {"securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
         "security": [{"token": []}],
     }
+
+
+def _sharing(schemas: dict[str, Any], function: str, signature: Signature) -> Signature:
+    """Return a signature with its schemas, and add its definitions to those of the document.
+
+    If another function has another class of the same name, all classes of this one get a prefix.
+    """
+    signature = with_schemas(signature)
+    prefix, number = "", 0
+    while True:
+        text = json.dumps(signature).replace('"$ref": "#/$defs/', f'"$ref": "{_SCHEMAS}{prefix}')
+        shared: Signature = json.loads(text)
+        own = {prefix + name: each for name, each in shared.get("definitions", {}).items()}
+        if prefix:  # generators name their classes by the titles
+            own = {name: each | {"title": name} for name, each in own.items() if isinstance(each, dict)}
+        if all(schemas.get(name, each) == each for name, each in own.items()):
+            schemas.update(own)
+            return shared
+        prefix = f"{re.sub('[^A-Za-z0-9]', '_', function)}{number or ''}_"
+        number += 1
 
 
 def _function(name: str, signature: Signature) -> dict[str, Any]:
@@ -267,6 +296,14 @@ _PAGE: Final = """<!doctype html>
 <p><a href="./">Overview</a> · <a href="openapi.json">OpenAPI document</a></p>
 """
 _EXAMPLES: Final = {"number": 1.5, "string": "text", "boolean": True, "null": None}
+_MAX_EXAMPLE_ITEMS: Final = 100
+_FORMATS: Final = {
+    "date": "2030-01-31",
+    "date-time": "2030-01-31T12:00:00Z",
+    "time": "12:00:00",
+    "duration": "PT5M",
+    "uuid": "00000000-0000-4000-8000-000000000000",
+}
 
 
 def as_page(document: Mapping[str, Any], address: str) -> str:
@@ -276,7 +313,8 @@ def as_page(document: Mapping[str, Any], address: str) -> str:
         for method in sorted(methods.keys() - {"parameters"}, reverse=True):
             operation, options = methods[method], "" if method == "get" else f" -X {method.upper()}"
             if "requestBody" in operation:
-                given = example_of(operation["requestBody"]["content"]["application/json"]["schema"])
+                schema = operation["requestBody"]["content"]["application/json"]["schema"]
+                given = example_of(schema, document["components"]["schemas"])
                 options = f" -d {shlex.quote(json.dumps(given))}"
             command = f'curl -H "Authorization: Bearer $TOKEN"{options} {address}{path}'
             parts.append(
@@ -287,14 +325,21 @@ def as_page(document: Mapping[str, Any], address: str) -> str:
     return "".join(parts)
 
 
-def example_of(schema: Mapping[str, Any]) -> Any:
-    """Return the smallest value that a schema of this module allows."""
-    if "anyOf" in schema:
-        return example_of(schema["anyOf"][0])
+def example_of(schema: Mapping[str, Any], schemas: Mapping[str, Any]) -> Any:
+    """Return a small value with the shape that a schema asks for. `schemas` are those of the document."""
+    if "$ref" in schema:
+        name = schema["$ref"].removeprefix(_SCHEMAS)
+        return example_of(schemas.get(name, {"type": "null"}), {**schemas, name: {"type": "null"}})
+    if ways := schema.get("anyOf") or schema.get("oneOf"):
+        return example_of(ways[0], schemas)
+    if "const" in schema or schema.get("enum"):
+        return schema["const"] if "const" in schema else schema["enum"][0]
     kind = schema.get("type", "integer")
     if kind == "object":
-        return {name: example_of(schema["properties"][name]) for name in schema.get("required", ())}
+        properties = schema.get("properties", {})
+        return {name: example_of(properties.get(name, {}), schemas) for name in schema.get("required", ())}
     if kind == "array" or isinstance(kind, list):
-        items = [*schema.get("prefixItems", ()), *[{}] * schema.get("minItems", 0)]
-        return [example_of(item) for item in items[: schema.get("minItems", 0)]]
-    return _EXAMPLES.get(kind, 1)
+        count = min(schema.get("minItems", 0), _MAX_EXAMPLE_ITEMS)
+        items = [*schema.get("prefixItems", ()), *[schema.get("items") or {}] * count]
+        return [example_of(item, schemas) for item in items[:count]]
+    return _FORMATS.get(schema.get("format", "")) or _EXAMPLES.get(kind, 1)

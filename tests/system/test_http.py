@@ -109,7 +109,8 @@ def test_bytes_are_sent_and_received_as_they_are(http: httpx.Client) -> None:
         ("/functions/power", [], 422, "missing a required argument: 'base'"),
         ("/functions/power", {"bass": 1}, 422, "missing a required argument: 'base'"),
         ("/functions/power", 5, 422, "JSON array"),
-        ("/functions/power", ["a", "b"], 500, "TypeError: unsupported operand"),
+        ("/functions/power", [2, "b"], 422, "exponent: Input should be a valid integer"),
+        ("/functions/power", [0, -1], 500, "ZeroDivisionError: "),
         ("/functions/wait?timeout_s=0.1", [0.5], 504, "no result after 0.1 s"),
         ("/dags/nobody", {}, 404, "no DAG 'nobody' exists"),
         ("/dags/both", {"other": [1]}, 422, "has no function 'other'"),
@@ -241,6 +242,7 @@ def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> N
         @given(case=found.ok().as_strategy())
         def check(case: schemathesis.Case) -> None:
             (case.query or {}).pop("delay_s", None)  # the request would wait for up to 30 years
+            (case.query or {}).pop("retry_delay_s", None)  # no schema can say that its numbers ascend
             case.call_and_validate(base_url=str(http.base_url), headers=HEADERS)
 
         check()

@@ -3,7 +3,7 @@
 import sys
 from importlib.machinery import PathFinder
 
-HIDDEN = {"pyarrow", "pydantic", "wcwidth"}
+HIDDEN = {"pyarrow", "wcwidth"}
 
 
 class WithoutExtras(PathFinder):

@@ -85,6 +85,8 @@ class RunRequest:
     """Its arguments in short."""
     failures = 0
     """How many attempts of its call the Ingress has seen fail."""
+    types: Any = None
+    """Of an HTTP call: the `FunctionTypes` of its present function, if that has annotations."""
     is_started = False
     is_cancelled = False
     is_unread = False

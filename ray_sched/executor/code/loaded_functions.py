@@ -29,6 +29,7 @@ from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.module_variables import Kept
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms, OtherModulesError
 from ray_sched.executor.run.calling import is_plain, served_of
+from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
@@ -77,6 +78,10 @@ class _Loaded:
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
     kept: Kept = field(default_factory=dict)
+    annotation_names: Mapping[str, bytes] = field(default_factory=dict)
+    """As in its `Value`."""
+    types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
+    """By whether a DAG gives it batches. The first HTTP call makes them."""
 
 
 class Functions:
@@ -175,6 +180,16 @@ class Functions:
         """Return whether a function is loaded, and an original client has registered it."""
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_original
+
+    def types_of(
+        self, name: str, takes_batches: bool, slowly: Callable[[], AbstractContextManager[object]]
+    ) -> FunctionTypes | None:
+        """Return the types of the function that `get` has just returned. They are made within `slowly()`."""
+        loaded = self._pinned.get(name) or self._others[name]
+        if takes_batches not in loaded.types:
+            with slowly():
+                loaded.types[takes_batches] = types_of(loaded.call, _annotation_names(loaded), takes_batches)
+        return loaded.types[takes_batches]
 
     def _keep(self, name: str, new: _Loaded) -> None:
         """Keep a function without a pin, and remove those for which there is no more room."""
@@ -347,6 +362,7 @@ class Functions:
                 is_original,
                 run,
                 classes,
+                annotation_names={**value.annotation_names},
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
@@ -400,6 +416,15 @@ class Functions:
             if made is None or getattr(made, "__name__", "") == UNAVAILABLE:
                 raise
             return made
+
+
+def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
+    names = {}
+    for name, pickled in loaded.annotation_names.items():
+        with suppress(Exception), nesting.importing():  # its module may be missing here
+            names[name] = loads_pickle(pickled)
+    unpickling.restore(loaded.classes)
+    return names
 
 
 def _take_setup(value: cb.Value) -> Any:

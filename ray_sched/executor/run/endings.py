@@ -20,7 +20,7 @@ from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
 from ray_sched.core.executing.run_log import RunLog
 from ray_sched.core.owner.attempts import naming_pause
-from ray_sched.errors import ExecutionError, RaySchedError, Retry, TimeLimitError
+from ray_sched.errors import ExecutionError, HttpError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
@@ -140,6 +140,9 @@ class Endings:
         if header.has_next:
             return within_limit(self._for_next(request, result))
         result = unwrapped(result)
+        if request.types is not None and request.items is None:
+            with self._unlocked:
+                result = request.types.result(result)
         wants_copy = is_long and request.items is None
         if (value := dumps_small(result, header.as_json)) is None:
             with self._unlocked:
@@ -274,7 +277,7 @@ class Endings:
             kind = pb.Outcome.CANCELLED if is_cancelled else _judged(request, TimeLimitError)
             value = failure(text, cause=error.cause)
         else:
-            kind = _judged(request, type(error))
+            kind = pb.Outcome.FAILED if _is_fault_of_caller(error) else _judged(request, type(error))
             text, traceback, value = self._raised(request, error)
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
             kind = pb.Outcome.FAILED
@@ -305,11 +308,24 @@ class Endings:
             )
             if isinstance(error, Retry) and isinstance(error.after_s, (int, float)):
                 value += naming_pause(error.after_s)
+            if status := _http_status(error):
+                value += cb.Value(error=cb.RemoteError(http_status=status)).SerializeToString()
         return f"{name}: {message}", traceback, value
 
 
 def _blob_name(request: RunRequest) -> str:
     return blob_name(request.owner.address, request.owner.session, request.number)
+
+
+def _http_status(error: BaseException) -> int:
+    """Return that of an HttpError, or 0. A subclass may have anything there."""
+    status = getattr(error, "status", 0) if isinstance(error, HttpError) else 0
+    return int(status) if isinstance(status, int) and 400 <= status <= 599 else 0
+
+
+def _is_fault_of_caller(error: BaseException) -> bool:
+    """Then another attempt would fail, too."""
+    return isinstance(error, BadArgumentsError) or 400 <= _http_status(error) < 500
 
 
 def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:

@@ -99,7 +99,7 @@ class Generators:
     def _add(self, stream: _ItemStream, item: Any) -> None:
         request = stream.request
         if request.header.as_json:
-            value = to_json_value(item)
+            value = to_json_value(item if request.types is None else request.types.item(item))
         else:
             value = pickled(lambda each: to_value(each, by_name=is_private(request.function)), item)
         if request.is_unread:

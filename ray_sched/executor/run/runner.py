@@ -5,9 +5,10 @@ No exception of user code leaves `Runner.run`, not even SystemExit. Pickles run 
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
@@ -25,6 +26,7 @@ from ray_sched.executor.run.calling import (
     UNFINISHED,
     Failed,
     NotRegisteredError,
+    Prepared,
     WholeTuple,
     call,
     call_batch,
@@ -90,7 +92,7 @@ class Runner:
         while True:
             for request in requests:
                 self._history.note(running.began, request.names, "{} runs", request.function)
-            results = self._results(run)
+            results = self._results(run, running)
             now = time.monotonic()
             if first.position == last or type(results[0]) is Failed:
                 break
@@ -114,7 +116,7 @@ class Runner:
                 self._load.ran(request.function, run_s, now)
         return ended
 
-    def _results(self, run: Run) -> list[Any]:
+    def _results(self, run: Run, running: RunningFunction) -> list[Any]:
         """Return the function's result for each request, or a `Failed`."""
         first = run.requests[0]
         header, name = first.header, first.function
@@ -125,7 +127,7 @@ class Runner:
             except FunctionNotFoundError as error:
                 raise NotRegisteredError(str(error)) from error
             if run.batched and not _takes_batches(function, first):  # it was registered again without them
-                return [self._results(Run((request,), False))[0] for request in run.requests]
+                return [self._results(Run((request,), False), running)[0] for request in run.requests]
             is_async = not header.dag and getattr(function, "is_async", False)
             if (
                 self._async_calls.all
@@ -135,6 +137,8 @@ class Runner:
             ):
                 raise KeysMissingError(())
             prepared = self._arguments.read(run, not run.batched and not is_plain(function))
+            if run.batched or header.as_json:
+                self._convert(run, running, function, prepared)
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
         for request in run.requests:
@@ -167,6 +171,29 @@ class Runner:
             return [_STARTED]
         return [result]
 
+    def _convert(
+        self, run: Run, running: RunningFunction, function: Callable[..., Any], prepared: list[Prepared]
+    ) -> None:
+        """Give the arguments of each HTTP call the types of the function's annotations."""
+        for place, request in enumerate(run.requests):
+            if not request.header.as_json or isinstance(prepared[place], Failed):
+                continue
+            name, is_of_dag = request.header.pin or request.function, run.batched and not served_of(function)
+            request.types = self._functions.types_of(name, is_of_dag, partial(self._untimed, running))
+            if request.types is not None:
+                with self._unlocked:
+                    prepared[place] = request.types.arguments(prepared[place], request.arguments().values)
+
+    @contextmanager
+    def _untimed(self, running: RunningFunction) -> Iterator[None]:
+        """Stop the clock of the time limit. The import of pydantic may take longer than a whole call."""
+        left_s, running.ends_at = running.ends_at - time.monotonic(), math.inf
+        try:
+            with self._unlocked:
+                yield
+        finally:
+            running.ends_at = time.monotonic() + left_s
+
     def _call(
         self, request: RunRequest, function: Callable[..., Any], library: object, arguments: list[Any],
         keywords: Sequence[str],
@@ -175,6 +202,8 @@ class Runner:
         result = call(function, library, arguments, keywords, request.header.as_json)
         if type(result) not in UNFINISHED:
             return result
+        if request.types and type(result) is not CoroutineType and not request.types.expects_generator:
+            request.types = None  # the annotation describes neither its items nor their list
         try:
             if not request.header.dag and type(result) is not GeneratorType:
                 return self._in_loop(request, result)

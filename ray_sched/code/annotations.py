@@ -1,0 +1,166 @@
+"""A function's parameters and their types, as its callers see them.
+
+Callers give no library, and one item for each list of a batch function. Annotations may be strings, but a
+function of a script travels without the variables that only its annotations name. `names_in` finds these.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+import re
+import sys
+import types
+import typing
+from collections import abc
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from ray_sched.code.served import Served
+
+EMPTY: Final = inspect.Parameter.empty
+UNIONS: Final = (typing.Union, types.UnionType)
+_OF_GENERATORS: Final = (
+    abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator,
+)  # fmt: skip
+_NAME: Final = re.compile(r"(?<![\w.])[^\W\d]\w*")
+
+
+class _Written(NamedTuple):
+    """What the user has written, within what executors call."""
+
+    function: Callable[..., Any]
+    left_out: int
+    """How many of its first parameters get no argument of the caller."""
+    takes_batches: bool = False
+
+
+def _written(function: Any) -> _Written:
+    if isinstance(function, tuple):
+        return _Written(function[0].run, 2)
+    if not (getattr(function, "is_plain", False) and hasattr(function, "function")):
+        return _Written(function, 1)
+    if isinstance(served := function.function, Served):
+        return _Written(served.__wrapped__, 0, bool(served.settings.batch_size))
+    return _Written(function.function, 0)
+
+
+def doc_of(function: Any) -> str:
+    """Return the docstring of what executors call."""
+    written = _written(function).function
+    return (inspect.getdoc(written) or "") if inspect.isroutine(written) else ""
+
+
+def callers_signature(
+    function: Any, names: Mapping[str, Any], takes_batches: bool = False
+) -> inspect.Signature | None:
+    """Return the signature of what executors call, or of a tuple `(cls, args)`; None if it has none.
+
+    `names` are those from `names_in`. An annotation stays a string if it names something unknown.
+    """
+    written = _written(function)
+    try:
+        signature = inspect.signature(written.function)
+    except Exception:  # from Python 3.14 on, that evaluates annotations
+        return None
+    variables = {**_variables_of(written.function), **names}
+
+    def type_of(annotation: Any) -> Any:
+        found = _evaluated(annotation, variables)
+        return _item_of_batch(found) if takes_batches or written.takes_batches else found
+
+    parameters = [each.replace(annotation=type_of(each.annotation)) for each in signature.parameters.values()]
+    if parameters and parameters[0].kind != inspect.Parameter.VAR_POSITIONAL:
+        parameters = parameters[written.left_out :]
+    return signature.replace(parameters=parameters, return_annotation=type_of(signature.return_annotation))
+
+
+def is_known(annotation: Any) -> bool:
+    """Return whether an annotation from `callers_signature` says anything."""
+    return annotation is not EMPTY and annotation is not Any and not isinstance(annotation, str)
+
+
+def item_of_generator(annotation: Any) -> Any:
+    """Return the type of a generator's items; `EMPTY` for the annotation of another result."""
+    if (typing.get_origin(annotation) or annotation) not in _OF_GENERATORS:
+        return EMPTY
+    return next(iter(typing.get_args(annotation)), Any)
+
+
+def result_of(signature: inspect.Signature) -> Any:
+    """Return the type of a whole result. That of a generator is a list."""
+    item = item_of_generator(signature.return_annotation)
+    return signature.return_annotation if item is EMPTY else types.GenericAlias(list, item)
+
+
+def _item_of_batch(annotation: Any) -> Any:
+    """Return the type of a list's items, without the exceptions that stand for failed ones."""
+    if typing.get_origin(annotation) not in (list, abc.Sequence) or not typing.get_args(annotation):
+        return EMPTY
+    item = typing.get_args(annotation)[0]
+    if typing.get_origin(item) not in UNIONS:
+        return item
+    results = [each for each in typing.get_args(item) if BaseException not in getattr(each, "__mro__", ())]
+    return typing.Union[tuple(results)] if results else item  # noqa: UP007  # their number varies
+
+
+# --- annotations that are strings ---
+
+
+def _evaluated(annotation: Any, variables: dict[str, Any]) -> Any:
+    holder = types.SimpleNamespace(__annotations__={"type": annotation})
+    try:
+        # With other locals than globals, `typing` does not reuse what a string has meant elsewhere.
+        found = typing.get_type_hints(holder, variables, {}, include_extras=True)["type"]
+    except Exception:  # it may name what exists for type checkers only
+        return annotation
+    return None if found is types.NoneType else found
+
+
+def _variables_of(function: Any) -> dict[str, Any]:
+    """Return the variables that a function's annotations can name."""
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    if not inspect.isroutine(function):
+        is_class = isinstance(function, type)
+        function = inspect.getattr_static(function, "__init__" if is_class else "__call__", None)
+    variables = dict(getattr(function, "__globals__", {}))
+    if isinstance(function, types.FunctionType):
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # it has no value yet
+                variables[name] = cell.cell_contents
+    return variables
+
+
+def names_in(function: Any) -> dict[str, Any]:
+    """Return the variables that strings name in the annotations of a function, and in those of the classes
+    there that executors cannot import."""
+    written, found, seen = _written(function).function, dict[str, Any](), dict[int, Any]()
+    try:
+        signature = inspect.signature(written)
+    except Exception:
+        return found
+    variables = _variables_of(written)
+    left = [signature.return_annotation, *(each.annotation for each in signature.parameters.values())]
+    while left:
+        if id(annotation := left.pop()) in seen:
+            continue
+        seen[id(annotation)] = annotation
+        if isinstance(text := getattr(annotation, "__forward_arg__", annotation), str):
+            named = {name: variables[name] for name in _NAME.findall(text) if name in variables}
+            found |= named
+            left += named.values()
+        elif arguments := typing.get_args(annotation):
+            left += arguments
+        elif _is_sent_with_fields(annotation):
+            variables = {**getattr(sys.modules.get(annotation.__module__), "__dict__", {}), **variables}
+            left += [each for base in annotation.__mro__ for each in inspect.get_annotations(base).values()]
+    return found
+
+
+def _is_sent_with_fields(cls: Any) -> bool:
+    if not isinstance(cls, type) or not (dataclasses.is_dataclass(cls) or issubclass(cls, (dict, tuple))):
+        return False
+    return cls.__module__ == "__main__" or "<locals>" in cls.__qualname__

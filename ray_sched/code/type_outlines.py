@@ -1,0 +1,149 @@
+"""Types as JSON, so that another process can make their schemas.
+
+A program that registers a function should not have to import pydantic, and the web server must not unpickle.
+So a program without pydantic writes an outline of each type, and the web server builds a similar type from
+it. An outline is a list that begins with its sort. Classes with fields or members are in a table of their
+own, because they may contain themselves.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import importlib
+import inspect
+import math
+import types
+import typing
+from collections.abc import Mapping
+from typing import Any, Final
+
+from ray_sched.code.annotations import UNIONS, is_known
+
+Outline = list[Any]
+_ANY: Final[Outline] = ["any"]
+_STANDARD: Final = (
+    "builtins", "collections", "collections.abc", "datetime", "decimal", "fractions", "ipaddress", "pathlib",
+    "uuid",
+)  # fmt: skip
+"""The modules whose classes an outline may name."""
+
+
+def is_json_constant(value: Any) -> bool:
+    return type(value) in (int, str, bool) or (type(value) is float and math.isfinite(value))
+
+
+class OutlineWriter:
+    """`names` are those from `annotations.names_in`."""
+
+    def __init__(self, names: Mapping[str, Any]) -> None:
+        self.classes: list[dict[str, Any]] = []
+        self._names = dict(names)
+        self._places: dict[type, int] = {}
+
+    def outline(self, annotation: Any) -> Outline:
+        origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        if annotation is None or annotation is types.NoneType:
+            return ["none"]
+        if annotation is ...:
+            return ["more"]
+        if origin is typing.Literal:
+            return ["literal", *[each for each in map(_value_of, arguments) if _is_json(each)]]
+        if origin is typing.Annotated:
+            return self.outline(arguments[0])
+        if origin in UNIONS:
+            return ["union", *map(self.outline, arguments)]
+        if isinstance(cls := origin or annotation, type) and is_known(cls):
+            return self._of_class(cls, arguments)
+        return self.outline(annotation.__supertype__) if isinstance(annotation, typing.NewType) else _ANY
+
+    def _of_class(self, cls: type, arguments: tuple[Any, ...]) -> Outline:
+        if cls.__module__ in _STANDARD:
+            return ["standard", cls.__module__, cls.__name__, *map(self.outline, arguments)]
+        if not (issubclass(cls, enum.Enum) or dataclasses.is_dataclass(cls) or hasattr(cls, "__total__")):
+            return _ANY
+        if cls not in self._places:
+            try:
+                hints = {} if issubclass(cls, enum.Enum) else typing.get_type_hints(cls, localns=self._names)
+            except Exception:  # they may name what exists for type checkers only
+                return _ANY
+            self._places[cls] = len(self.classes)
+            self.classes.append(described := {"name": cls.__name__, "doc": _doc_of(cls)})
+            described.update(self._content(cls, hints))
+        return ["class", self._places[cls]]
+
+    def _content(self, cls: Any, hints: Mapping[str, Any]) -> dict[str, Any]:
+        if issubclass(cls, enum.Enum):
+            return {"members": {each.name: each.value for each in cls if _is_json(each.value)}}
+        if dataclasses.is_dataclass(cls):
+            fields = {each.name: _default_of(each) for each in dataclasses.fields(cls)}
+        else:
+            fields = {name: {"required": name in cls.__required_keys__} for name in hints}
+        return {"fields": {name: each | {"type": self.outline(hints[name])} for name, each in fields.items()}}
+
+
+def _value_of(constant: Any) -> Any:
+    return constant.value if isinstance(constant, enum.Enum) else constant
+
+
+def _is_json(value: Any) -> bool:
+    return value is None or is_json_constant(value)
+
+
+def _doc_of(cls: type) -> str | None:
+    """Dataclasses make up a docstring from their signature."""
+    doc = vars(cls).get("__doc__")
+    return inspect.cleandoc(doc) if doc and not doc.startswith(f"{cls.__name__}(") else None
+
+
+def _default_of(field: dataclasses.Field[Any]) -> dict[str, Any]:
+    if _is_json(default := _value_of(field.default)):
+        return {"required": False, "default": default}
+    return {"required": field.default is field.default_factory is dataclasses.MISSING}
+
+
+class OutlineReader:
+    """Builds types that have the same schemas as the outlined ones. It runs no code that an outline names.
+
+    All methods may raise any Exception for what `OutlineWriter` has not written.
+    """
+
+    def __init__(self, classes: list[dict[str, Any]]) -> None:
+        self._classes = [_empty_class(each) for each in classes]
+        for cls, described in zip(self._classes, classes, strict=True):
+            if "fields" in described:
+                self._add_fields(cls, described["fields"])
+
+    def type_of(self, outline: Outline) -> Any:
+        sort, *parts = outline
+        if sort == "standard" and parts[0] in _STANDARD:
+            cls = getattr(importlib.import_module(parts[0]), parts[1])
+            if isinstance(cls, type):
+                return types.GenericAlias(cls, tuple(map(self.type_of, parts[2:]))) if parts[2:] else cls
+        if sort == "union":
+            return typing.Union[tuple(map(self.type_of, parts))]  # noqa: UP007  # their number varies
+        if sort == "literal" and parts:
+            return typing.Literal[tuple(parts)]
+        if sort == "class":
+            return self._classes[parts[0]]
+        return {"none": None, "more": ...}.get(sort, Any)
+
+    def _add_fields(self, cls: Any, fields: Mapping[str, Any]) -> None:
+        # `dataclass` writes the names of fields into source code.
+        fields = {name: each for name, each in fields.items() if name.isidentifier()}
+        cls.__annotations__ = {name: self.type_of(each["type"]) for name, each in fields.items()}
+        for name, each in fields.items():
+            if "default" in each:
+                setattr(cls, name, each["default"])
+            elif not each["required"]:
+                setattr(cls, name, dataclasses.field(default_factory=object))
+        dataclasses.dataclass(cls, init=False, repr=False, eq=False, kw_only=True)  # type: ignore[call-overload]
+        if cls.__doc__.startswith(f"{cls.__name__}("):
+            cls.__doc__ = None
+
+
+def _empty_class(described: Mapping[str, Any]) -> Any:
+    name = described["name"]
+    cls = enum.Enum(name, described["members"]) if "members" in described else type(name, (), {})  # type: ignore[misc]
+    cls.__doc__ = described["doc"]
+    return cls
