@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from ray_sched.cli import apps
+from ray_sched.cli import apps, tokens
 from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
@@ -245,7 +245,7 @@ def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
         click.echo(line)
 
 
-for _command in apps.COMMANDS:
+for _command in (*apps.COMMANDS, tokens.token):
     main.add_command(_command)
 
 

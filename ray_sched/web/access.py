@@ -1,5 +1,5 @@
 """Access control: the HTTP server accepts requests with the group's token, from its own page or from
-programs."""
+programs. A call token (`tokens.py`) reaches only the routes that this module names."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from urllib.parse import parse_qs
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ray_sched.errors import RaySchedError
+from ray_sched.web import tokens
 from ray_sched.web.problems import ProblemError
+from ray_sched.web.tokens import CallToken, CallTokens
 
 HEADERS: Final = "ray_sched.headers"
 """Where the scope has a request's headers as a dictionary, which is much faster than Starlette's."""
 HEALTH: Final = "/healthz"
 """The only path that needs no token. Load balancers ask for it, with any Host header."""
+_FOR_CALL_TOKENS: Final = ("wait", "timeout_s")
+"""The parameters that a call token may give. The others would replace the options of the function."""
 _HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; "
@@ -38,8 +43,9 @@ class Access:
     because browsers send cookies to all ports of a host.
     """
 
-    def __init__(self, app: ASGIApp, token: str, host: str, port: int) -> None:
+    def __init__(self, app: ASGIApp, token: str, host: str, port: int, call_tokens: CallTokens) -> None:
         self._app = app
+        self._call_tokens = call_tokens
         self._token = token.encode()
         self._is_loopback = ipaddress.ip_address(host).is_loopback
         self._cookie = f"ray_sched_{port}"
@@ -58,15 +64,42 @@ class Access:
                     message["headers"].append((b"set-cookie", cookie.encode()))
             await send(message)
 
+        call_token = None
         try:
             if scope["path"] != HEALTH:
                 self._check_origin(headers)
-                sets_cookie = self._check_token(scope["query_string"], headers)
+                call_token = await self._check_call_token(scope, _bearer(headers))
+                sets_cookie = call_token is None and self._check_token(scope["query_string"], headers)
         except ProblemError as problem:
             extra = {"WWW-Authenticate": "Bearer"} if problem.status == 401 else None
             await problem.response(extra)(scope, receive, send_safely)
             return
+        tokens.current.set(call_token)
         await self._app(scope, receive, send_safely)
+
+    async def _check_call_token(self, scope: Scope, given: str) -> CallToken | None:
+        """Return None if this is no call token. Raises ProblemError for what the token may not do."""
+        try:
+            token = None if self._is_token(given) else await self._call_tokens.find(given)
+            if token is not None:
+                await self._check_route(token, scope["method"], scope["path"])
+        except RaySchedError:  # its text is not for strangers
+            raise ProblemError(503, "the token cannot be checked now: try again") from None
+        if token is not None and (query := scope["query_string"]):
+            for name in parse_qs(query.decode("latin-1"), keep_blank_values=True):
+                if name not in _FOR_CALL_TOKENS:
+                    raise ProblemError(403, f"this token may not give the parameter {name[:100]!r}")
+        return token
+
+    async def _check_route(self, token: CallToken, method: str, path: str) -> None:
+        if method == "POST" and path.startswith("/functions/"):
+            if not await self._call_tokens.may_call(token, function := path.removeprefix("/functions/")):
+                raise ProblemError(403, f"this token may not call {function[:100]!r}")
+        elif method == "GET" and path.startswith("/calls/"):
+            if not token.owns(call_id := path.removeprefix("/calls/").removesuffix("/events")):
+                raise ProblemError(404, f"this token has made no call {call_id[:100]!r}")
+        else:
+            raise ProblemError(403, "this token only calls functions, and reads its own calls")
 
     def _check_origin(self, headers: dict[str, str]) -> None:
         """Refuse requests that another site's page makes, also one whose name now has our address."""
@@ -90,8 +123,7 @@ class Access:
 
     def _check_token(self, query: bytes, headers: dict[str, str]) -> bool:
         """Return whether the token came in the URL. Raises ProblemError if there is no right one."""
-        scheme, _, given = headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer" and self._is_token(given.strip()):
+        if (given := _bearer(headers)) and self._is_token(given):
             return False
         if b"token=" in query and any(
             map(self._is_token, parse_qs(query.decode("latin-1")).get("token", []))
@@ -109,6 +141,11 @@ class Access:
 
     def _is_token(self, given: str) -> bool:
         return hmac.compare_digest(given.encode(), self._token)
+
+
+def _bearer(headers: dict[str, str]) -> str:
+    scheme, _, given = headers.get("authorization", "").partition(" ")
+    return given.strip() if scheme.lower() == "bearer" else ""
 
 
 @lru_cache(maxsize=64)

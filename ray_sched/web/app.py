@@ -38,6 +38,7 @@ from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
+from ray_sched.web.tokens import CallTokens
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
 
@@ -94,7 +95,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         },
     )
     app.router.redirect_slashes = False
-    return Access(app, config.web.token, config.web_host, config.web.port)
+    return Access(app, config.web.token, config.web_host, config.web.port, CallTokens(config, calls.kvs))
 
 
 def _on_problem(request: Request, error: Exception) -> Response:
@@ -144,7 +145,9 @@ class _Pages:
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
-            return await self._calls.respond(call, timeout_s, headers.get("accept", ""), options)
+            return await self._calls.respond(
+                call, timeout_s, headers.get("accept", ""), options, request.receive
+            )
         call_id = await self._calls.start(call, options)
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 

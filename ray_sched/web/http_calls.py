@@ -13,6 +13,8 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response, StreamingResponse
@@ -35,14 +37,18 @@ from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.serialization.values import error_in
+from ray_sched.web import tokens
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
+from ray_sched.wire.calls_pb2 import Cancellation
 from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.curve import Keys
 
 _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
+_WATCH_AFTER_S: Final = 0.02
+"""Calls that end within this time need no task that watches their connection."""
 
 _CONTENT_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -149,7 +155,7 @@ def response_of(value: cb.Value, what: str) -> Response:
 def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
     """Return the state of a call that has ended. A result of bytes is a `data:` URL; a pickle is left out."""
     if (refused := error_in(value)) is not None:
-        return _failed(call_id, problem_in(value, refused, "the call"))
+        return _failed(call_id, problem_in(value, refused, "the call"), value.error.http_status)
     result = {"result": json.loads(_json_of(value))} if value.type in (cb.JSON, cb.BYTES) else {}
     return {"id": call_id, "state": "done"} | result
 
@@ -181,7 +187,10 @@ def _check(value: cb.Value, what: str) -> None:
         )
 
 
-def _failed(call_id: str, problem: ProblemError) -> dict[str, Any]:
+def _failed(call_id: str, problem: ProblemError, own_status: int) -> dict[str, Any]:
+    """`own_status` is that of an HttpError, or 0."""
+    if own_status:
+        return {"id": call_id, "state": "failed", "error": problem.detail, "status": own_status}
     is_cancelled = problem.status == 409 or problem.detail.startswith(CANCELLED)
     state = "cancelled" if is_cancelled else "failed"
     return {"id": call_id, "state": state, "error": problem.detail} | {
@@ -214,12 +223,14 @@ class HttpCalls:
         return self._connection.received_by(asyncio.get_running_loop())
 
     async def respond(
-        self, call: Call, timeout_s: float | None, accept: str = "", options: Options = DEFAULTS
+        self, call: Call, timeout_s: float | None, accept: str, options: Options, receive: Receive
     ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
-        A call that has not started after `timeout_s` seconds is cancelled, unless it is a job, or has a key:
-        other requests may wait for it. Raises ProblemError.
+        A call that has not started is cancelled after `timeout_s` seconds, or when `receive` says that the
+        client has left. A job goes on, and so does a call with a key: other requests may wait for it.
+
+        Raises ProblemError.
         """
         if options.key is not None or options.detached:
             future = self._send(call, options)
@@ -228,10 +239,12 @@ class HttpCalls:
             return response_of(await _in_thread(_value_of, future), future.what)
         items = self._calls.new_items()
         future = self._send(call, options, items=items)
+        # The scope for streams would end a DAG between two of its functions.
+        scope = Cancellation.WAITING if isinstance(call, cb.DagCall) else Cancellation.STREAM
         try:
-            first = await (
-                items.take_async() if timeout_s is None else asyncio.wait_for(items.take_async(), timeout_s)
-            )
+            with _OnLeaving(receive, partial(items.close, scope)):
+                taken = items.take_async()
+                first = await (taken if timeout_s is None else asyncio.wait_for(taken, timeout_s))
             if first is None:
                 value = parse(cb.Value, future.raw(0))
                 response = response_of(value, future.what)
@@ -306,10 +319,39 @@ class HttpCalls:
     def _send(
         self, call: Call, options: Options, *, items: Items | None = None, wants_result: bool = True
     ) -> Future[Any]:
+        token = tokens.current.get()
+        if token is not None and options.key is not None:
+            options = replace(options, key=token.own_key(options.key))
         try:
-            return self._calls.send(call, _REQUEST_S, options=options, items=items, wants_result=wants_result)
+            return self._calls.send(
+                call, _REQUEST_S, options=options, items=items, wants_result=wants_result,
+                owner="" if token is None else token.id,
+            )  # fmt: skip
         except RaySchedError as error:
             raise problem_of(error) from None
+
+
+class _OnLeaving:
+    """Within its block, this calls `on_left` when the client closes its connection."""
+
+    def __init__(self, receive: Receive, on_left: Callable[[], None]) -> None:
+        self._receive = receive
+        self._on_left = on_left
+        self._watcher: asyncio.TimerHandle | asyncio.Task[None]
+
+    def __enter__(self) -> None:
+        self._watcher = asyncio.get_running_loop().call_later(_WATCH_AFTER_S, self._begin)
+
+    def __exit__(self, *error: object) -> None:
+        self._watcher.cancel()
+
+    def _begin(self) -> None:
+        self._watcher = asyncio.create_task(self._watch())
+
+    async def _watch(self) -> None:
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
+        self._on_left()
 
 
 async def _in_thread(function: Callable[..., T], *args: Any) -> T:

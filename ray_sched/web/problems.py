@@ -19,11 +19,13 @@ from ray_sched.errors import (
     TimedOutError,
     failed,
 )
+from ray_sched.web import tokens
 from ray_sched.wire import cloudburst_pb2 as cb
 
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1
 
+_PHRASES: Final = {status.value: status.phrase for status in http.HTTPStatus}
 _BY_CAUSE: Final = {
     cb.RemoteError.RAISED: (500, "The function raised an error"),
     cb.RemoteError.EXECUTOR_DIED: (500, "The executor died"),
@@ -43,7 +45,7 @@ class ProblemError(Exception):
         self.detail = detail
         self.content = {
             "type": "about:blank",
-            "title": title or http.HTTPStatus(status).phrase,
+            "title": title or _PHRASES.get(status, "Error"),
             "status": status,
             "detail": detail,
             **more,
@@ -75,6 +77,8 @@ def problem_in(value: cb.Value, refused: RefusedError, what: str) -> ProblemErro
     remote = value.error
     if isinstance(refused, (FunctionNotFoundError, NoResourcesError)) or remote.cause not in _BY_CAUSE:
         return problem_of(failed(what, refused, ""))
+    if 400 <= remote.http_status <= 599:
+        return ProblemError(remote.http_status, str(refused))
     status, title = _BY_CAUSE[remote.cause]
     detail = str(refused)
     if not remote.traceback:
@@ -82,4 +86,6 @@ def problem_in(value: cb.Value, refused: RefusedError, what: str) -> ProblemErro
         return ProblemError(status, detail, "The call failed" if is_raised else title)
     last_line = remote.traceback.rstrip().rpartition("\n")[2]  # has the type, too
     detail = last_line if last_line.endswith(detail) else detail
+    if tokens.current.get() is not None:  # a traceback shows source code
+        return ProblemError(status, detail, title)
     return ProblemError(status, detail, title, traceback=remote.traceback)

@@ -32,7 +32,9 @@ class Calls:
     async def options_of(self, function: str) -> Options:
         return DEFAULTS
 
-    async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Options) -> Any:
+    async def respond(
+        self, call: Any, timeout_s: float | None, accept: str, options: Options, receive: Any
+    ) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
         headers = {"traceparent": call.traceparent, "options": repr(options)}

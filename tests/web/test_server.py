@@ -40,7 +40,9 @@ class Calls:
     async def options_of(self, function: str) -> Options:
         return DEFAULTS
 
-    async def respond(self, call: Any, timeout_s: float | None, accept: str, options: Any) -> Response:
+    async def respond(
+        self, call: Any, timeout_s: float | None, accept: str, options: Any, receive: Any
+    ) -> Response:
         self.made.append(b",".join(value.body for value in call.arguments.values))
         return Response(self.made[-1])
 

@@ -165,15 +165,16 @@ class CallMaker:
 
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
-        items: Items | None = None, wants_result: bool = True,
+        items: Items | None = None, wants_result: bool = True, owner: str = "",
     ) -> Future[Any]:  # fmt: skip
         """Make a call whose arguments are a message already, and whose result is JSON if that says so.
 
-        The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. Raises
-        NotRunningError.
+        The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. An `owner`
+        becomes a part of the call's id. Raises NotRunningError.
         """
         is_dag = isinstance(message, cb.DagCall)
-        future = self._future(f"{'DAG' if is_dag else 'function'} {title(message.name)!r}", "", options)
+        what = f"{'DAG' if is_dag else 'function'} {title(message.name)!r}"
+        future = self._future(what, "", options, f"{owner}-" if owner else "")
         header = self._headers.of(message.name, is_dag, options, "normal", b"")
         call = OpenCall(future, header, b"", timeout_s, None)
         call.change_header(as_json=message.as_json, traceparent=message.traceparent)
@@ -189,8 +190,8 @@ class CallMaker:
             prefix = detached(prefix)
         return prefix
 
-    def _future(self, what: str, key: str, options: Options) -> Future[Any]:
-        id = f"{self._prefix(options)}-{next(self._numbers)}"
+    def _future(self, what: str, key: str, options: Options, infix: str = "") -> Future[Any]:
+        id = f"{self._prefix(options)}-{infix}{next(self._numbers)}"
         return Future(what, id, key or self._peer.result_key(id), *self._futures.links)
 
     def _start(

@@ -1,0 +1,129 @@
+"""Call tokens: they call the functions and apps that they name, and read their own calls.
+
+A token is `rs.NAME.SECRET`. The store has a record for each name, with the hash of the token. A secret has
+256 random bits, so a fast hash is enough.
+
+Each token has a random id. It is a part of the ids of the token's calls, and of their keys. So a call's id
+says whose it is, also after a restart, and no key of a token is that of another caller.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import re
+import secrets
+import time
+from collections.abc import Iterable
+from contextvars import ContextVar
+from typing import Final, NamedTuple
+
+from ray_sched.config import Config
+from ray_sched.core.calls.programs import ID_LENGTH
+from ray_sched.core.catalog.releases import SERVING, ReleaseTable, table_key
+from ray_sched.errors import BadMessageError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import SetLattice
+from ray_sched.kvs.watched import WatchedValues
+from ray_sched.wire.codec import check_name
+
+RECORDS: Final = "ray_sched/tokens/"
+"""The beginning of the keys of records, before a token's name."""
+INDEX: Final = "ray_sched/token_names"
+"""The key of a set with all names that were ever used."""
+_NAME: Final = re.compile(r"[A-Za-z0-9][\w-]{0,62}", re.ASCII)
+_TOKEN: Final = re.compile(rf"rs\.({_NAME.pattern})\.[\w-]+", re.ASCII)
+_CALL_ID: Final = re.compile(rf"\w{{{ID_LENGTH}}}-(t[0-9a-f]+)-\d+", re.ASCII)
+
+
+class CallToken(NamedTuple):
+    """What the store has of a token."""
+
+    name: str
+    id: str
+    hash: str
+    allowed: list[str]
+    """Names of functions and apps."""
+    created_at: float
+    """In Unix seconds."""
+
+    def owns(self, call_id: str) -> bool:
+        found = _CALL_ID.fullmatch(call_id)
+        return found is not None and found[1] == self.id
+
+    def own_key(self, key: str) -> str:
+        return f"{self.id}/{key}"
+
+
+current: Final[ContextVar[CallToken | None]] = ContextVar("call token", default=None)
+"""The token of the present request; None for the group's own token. `Access` sets it."""
+
+
+def _hash(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+def _parsed(stored: bytes | None) -> CallToken | None:
+    try:
+        return CallToken(**json.loads(stored)) if stored else None
+    except (ValueError, TypeError):  # somebody else has written it
+        return None
+
+
+# --- for the command line ---
+
+
+def new_token(kvs: KvsClient, name: str, allowed: Iterable[str]) -> str:
+    """Store the record of a new token, and return the token. Raises BadMessageError, KvsError."""
+    if not _NAME.fullmatch(name):
+        raise BadMessageError(f"a token cannot have the name {name[:100]!r}: use up to 63 of A-Z a-z 0-9 _ -")
+    names = sorted({check_name("a function or app", each) for each in allowed})
+    if kvs.get_bytes(RECORDS + name):
+        raise BadMessageError(f"there is a token {name!r} already: revoke it, or choose another name")
+    token = f"rs.{name}.{secrets.token_urlsafe(32)}"
+    record = CallToken(name, f"t{secrets.token_hex(8)}", _hash(token), names, time.time())
+    kvs.put(INDEX, SetLattice(frozenset([name.encode()])))
+    kvs.put_bytes(RECORDS + name, json.dumps(record._asdict()).encode())
+    return token
+
+
+def all_tokens(kvs: KvsClient) -> list[CallToken]:
+    """Return the records, sorted by name. Raises KvsError."""
+    index = kvs.get(INDEX)
+    names = sorted(each.decode() for each in index.values) if isinstance(index, SetLattice) else []
+    return [record for name in names if (record := _parsed(kvs.get_bytes(RECORDS + name)))]
+
+
+def revoke_token(kvs: KvsClient, name: str) -> None:
+    """Raises BadMessageError if there is no such token, and KvsError."""
+    if not _NAME.fullmatch(name) or not kvs.get_bytes(RECORDS + name):
+        raise BadMessageError(f"there is no token {name[:100]!r}: `ray-sched token list` lists the tokens")
+    kvs.remove(RECORDS + name)
+
+
+# --- for the server ---
+
+
+class CallTokens:
+    """For the thread of the event loop. All methods raise KvsError and TimedOutError."""
+
+    def __init__(self, config: Config, kvs: KvsClient) -> None:
+        self._records = WatchedValues(kvs, config.kvs_host, _parsed)
+        self._apps = WatchedValues(kvs, config.kvs_host, _apps_by_function)
+        self._apps_key = table_key(config.kvs.host, config.group_name)
+
+    async def find(self, token: str) -> CallToken | None:
+        """Return the record of a valid token."""
+        found = _TOKEN.fullmatch(token)
+        record = None if found is None else await self._records.get(RECORDS + found[1])
+        return record if record is not None and hmac.compare_digest(record.hash, _hash(token)) else None
+
+    async def may_call(self, token: CallToken, function: str) -> bool:
+        if function in token.allowed:
+            return True
+        return (await self._apps.get(self._apps_key)).get(function) in token.allowed
+
+
+def _apps_by_function(stored: bytes | None) -> dict[str, str]:
+    return {function.name: release.app for release, function in ReleaseTable(stored).functions(SERVING)}
