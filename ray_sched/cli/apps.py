@@ -91,6 +91,7 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
     help="File with lines NAME=VALUE. --env overrides them. Can be repeated.",
 )
 @click.option("--setup", metavar="MODULE:FUNCTION", help="Each executor calls it before the imports.")
+@click.option("--around", metavar="MODULE:FUNCTION", help="It returns a context manager for each attempt.")
 @click.option(
     "--executors",
     metavar="MIN:MAX",

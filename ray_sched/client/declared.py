@@ -293,7 +293,7 @@ class _Declaration:
         return declarations.Declared(
             getattr(self.function, "__module__", ""),
             self.function,
-            plain(self.function),
+            plain,
             self.options.message().SerializeToString(),
             self.settings.get("executor") or "",
         )

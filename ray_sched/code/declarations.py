@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 class Declared(NamedTuple):
     module: str
     function: Any
-    call: Callable[..., Any]
-    """The function as executors call it."""
+    as_call: Callable[[Any], Callable[..., Any]]
+    """Returns a function as executors call it."""
     options: bytes
     """The serialized `CallOptions` of its decorator."""
     kind: str

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReleaseSettings(_message.Message):
-    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s")
+    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around")
     class EnvEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,7 @@ class ReleaseSettings(_message.Message):
     MAX_CALLS_FIELD_NUMBER: _ClassVar[int]
     MAX_MEMORY_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
+    AROUND_FIELD_NUMBER: _ClassVar[int]
     modules: _containers.RepeatedScalarFieldContainer[str]
     setup: str
     env: _containers.ScalarMap[str, str]
@@ -33,7 +34,8 @@ class ReleaseSettings(_message.Message):
     max_calls: int
     max_memory: int
     timeout_s: float
-    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ...) -> None: ...
+    around: str
+    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ...) -> None: ...
 
 class DeployedFunction(_message.Message):
     __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas")

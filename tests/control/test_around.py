@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 
 import ray_sched
+from ray_sched.client.functions import plain as as_call
 from ray_sched.code.around import with_around
+from ray_sched.code.signatures import signature_of
 from ray_sched.runtime import nesting
 from tests.control.test_around_jobs import client as client
 from tests.waiting import WAIT_S, eventually
@@ -168,6 +170,11 @@ def test_callers_by_name_and_direct_calls_get_the_context(
     declared.of_client(client)
     assert client.function("surrounded")(log, divisor=1).result(WAIT_S) == [1]
     assert log.read_text() == "enter run exit " * 2
+
+
+def test_the_signature_is_that_of_the_function() -> None:
+    surrounded = with_around(query, contextlib.nullcontext)
+    assert signature_of(as_call(surrounded)) == signature_of(as_call(query))
 
 
 def test_the_traceback_begins_in_the_function(client: Any, tmp_path: Path) -> None:

@@ -80,6 +80,7 @@ class Deployments(Session):
         app: str | None = None,
         env: Mapping[str, str] | None = None,
         setup: str | None = None,
+        around: str | None = None,
         executors: tuple[int, int | None] = (1, None),
         kind: str = kinds.CPU,
         max_calls: int | None = None,
@@ -94,6 +95,8 @@ class Deployments(Session):
             app: The app's name. Default: the top package of the first module.
             env: Variables of the environment for its executors.
             setup: "MODULE:FUNCTION". Each executor calls it before it imports the modules.
+            around: "MODULE:FUNCTION". It returns a context manager, within which
+                [each attempt](jobs.md#around-each-attempt) at a function of the app runs.
             executors: The least and the most executors. None: as many as the kind allows.
             kind: The [kind of executor](kinds.md) that says what each of them needs.
             max_calls: An executor is replaced after so many calls.
@@ -109,6 +112,7 @@ class Deployments(Session):
             settings = ReleaseSettings(
                 modules=modules,
                 setup=setup,
+                around=around,
                 env=env,
                 kind=kind,
                 min_executors=executors[0],
@@ -123,7 +127,7 @@ class Deployments(Session):
         name = modules[0].partition(".")[0] if app is None else app
         releases.check_app(name)
         self.peer.require(Feature.APPS)
-        hints = [settings.setup.partition(":")[0], *settings.env.values()]
+        hints = [settings.setup.partition(":")[0], settings.around.partition(":")[0], *settings.env.values()]
         request = AppRequest(action=AppRequest.DEPLOY, name=name, id=uuid.uuid4().hex, settings=settings)
         files = project.pack(Path(os.path.abspath(folder)), modules, hints)
         self._kvs.put_expiring(releases.UPLOADS + request.id, files, EXPIRES_S)

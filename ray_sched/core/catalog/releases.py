@@ -88,9 +88,8 @@ def check_settings(settings: ReleaseSettings) -> None:
     for module in settings.modules:
         if not _is_dotted(module):
             raise BadMessageError(f"{module[:100]!r} is not a module: write it as in an import, shop.tasks")
-    module, _, function = settings.setup.partition(":")
-    if settings.setup and not (_is_dotted(module) and _is_dotted(function)):
-        raise BadMessageError(f"setup is {settings.setup[:100]!r}: give MODULE:FUNCTION, as in django:setup")
+    _check_function("setup", settings.setup, "django:setup")
+    _check_function("around", settings.around, "django.db.transaction:atomic")
     for name, value in settings.env.items():
         if not name or "=" in name or "\0" in name + value:
             raise BadMessageError("a variable needs a name without '=', and cannot contain a null character")
@@ -98,6 +97,12 @@ def check_settings(settings: ReleaseSettings) -> None:
         raise BadMessageError(f"executors: the minimum cannot exceed the maximum, nor that {MAX_REPLICAS}")
     if not 0 < settings.timeout_s < math.inf:
         raise BadMessageError("timeout_s must be a positive number of seconds")
+
+
+def _check_function(setting: str, path: str, example: str) -> None:
+    module, _, function = path.partition(":")
+    if path and not (_is_dotted(module) and _is_dotted(function)):
+        raise BadMessageError(f"{setting} is {path[:100]!r}: give MODULE:FUNCTION, as in {example}")
 
 
 def _is_dotted(name: str) -> bool:

@@ -23,6 +23,7 @@ from operator import attrgetter
 from typing import Any
 
 from ray_sched.code import declarations, variables
+from ray_sched.code.around import with_around
 from ray_sched.code.declarations import Declared
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
@@ -76,12 +77,13 @@ class LoadedRelease:
             with unlocked:
                 declared = self._import()
                 _set_up([each.function for each in declared.values()])
+                calls = self._calls_of(declared)
             self._check_memory()
             self._described = tuple(_described(name, each) for name, each in declared.items())
         except BaseException as error:  # it is the user's code
             self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=explained(error, self._settings.env)))
             return False
-        self.functions = {name: each.call for name, each in declared.items()}
+        self.functions = calls
         self._on_change(ReleaseLoad(ReleasePhase.READY, self._described))
         return True
 
@@ -102,8 +104,7 @@ class LoadedRelease:
         declarations.collected = collected = dict[str, Declared]()
         try:
             if self._settings.setup:
-                module, _, name = self._settings.setup.partition(":")
-                Served(print, attrgetter(name)(importlib.import_module(module)), NO_SETTINGS).set_up()
+                Served(print, _named(self._settings.setup), NO_SETTINGS).set_up()
             with nesting.importing():
                 for module in modules:
                     importlib.import_module(module)
@@ -117,6 +118,17 @@ class LoadedRelease:
             self._check_kind(name, each)
         declarations.deployed = frozenset(own)
         return own
+
+    def _calls_of(self, declared: Mapping[str, Declared]) -> dict[str, Callable[..., Any]]:
+        """Return the functions as executors call them. Each `setup` must have run."""
+        if not self._settings.around:
+            return {name: each.as_call(each.function) for name, each in declared.items()}
+        with nesting.importing():
+            around = _named(self._settings.around)
+        return {
+            name: each.as_call(with_around(_without_setup(each.function), around))
+            for name, each in declared.items()
+        }
 
     def _check_kind(self, name: str, declared: Declared) -> None:
         if declared.kind not in ("", self._settings.kind):
@@ -138,6 +150,16 @@ class LoadedRelease:
             self._on_change(ReleaseLoad(ReleasePhase.WORN, self._described))
 
 
+def _named(path: str) -> Any:
+    """Import MODULE:FUNCTION."""
+    module, _, name = path.partition(":")
+    return attrgetter(name)(importlib.import_module(module))
+
+
+def _without_setup(function: Any) -> Any:
+    return Served(function.__wrapped__, None, function.settings) if isinstance(function, Served) else function
+
+
 def _set_up(functions: list[Any]) -> None:
     """Run each `setup` once."""
     served = [each for each in functions if isinstance(each, Served)]
@@ -150,7 +172,7 @@ def _described(name: str, declared: Declared) -> bytes:
     settings = declared.function.settings if isinstance(declared.function, Served) else NO_SETTINGS
     return DeployedFunction(
         name=name,
-        signature=signature_of(declared.call),
+        signature=signature_of(declared.as_call(declared.function)),
         options=declared.options,
         batch_size=settings.batch_size,
         batch_wait_s=settings.batch_wait_s,

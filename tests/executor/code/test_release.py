@@ -1,0 +1,80 @@
+"""What an executor makes of the modules and settings of a release."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ray_sched.code import declarations
+from ray_sched.core.catalog.releases import ReleaseLoad
+from ray_sched.executor.code.release import LoadedRelease
+from ray_sched.executor.run.calling import call, call_batch
+from ray_sched.wire.apps_pb2 import ReleaseSettings
+
+TASKS = """
+import contextlib, functools
+import ray_sched
+
+notes = []
+
+@contextlib.contextmanager
+def noting(name):
+    notes.append(f"{name}(")
+    yield
+    notes.append(")")
+
+of_app = functools.partial(noting, "app")
+
+@ray_sched.function(around=functools.partial(noting, "own"))
+def inner():
+    notes.append("inner")
+
+@ray_sched.function
+def outer():
+    inner.function()
+
+@ray_sched.function(batch_size=8, setup=lambda: notes.append("setup"))
+def double(numbers):
+    notes.append("batch")
+    return [2 * number for number in numbers]
+"""
+Load = Callable[..., tuple[dict[str, Any], ReleaseLoad]]
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
+    """Loads a module as a release, without giving this process to it."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(declarations, "deployed", frozenset())
+
+    def loaded(source: str, **settings: Any) -> tuple[dict[str, Any], ReleaseLoad]:
+        (tmp_path / "released.py").write_text(source)
+        phases: list[ReleaseLoad] = []
+        release = LoadedRelease("app@1", "", phases.append)
+        release._settings = ReleaseSettings(modules=["released"], **settings)
+        release.may_load.set()
+        with mock.patch.object(release, "_enter"):
+            release.load(lambda key: None, mock.Mock(), contextlib.nullcontext())
+        return release.functions, phases[-1]
+
+    yield loaded
+    sys.modules.pop("released", None)
+
+
+def test_the_context_of_the_app_is_entered_once_for_each_attempt(load: Load) -> None:
+    functions, _ = load(TASKS, around="released:of_app")
+    call(functions["released.outer"], None, [])
+    assert call_batch(functions["released.double"], None, [([1], ()), ([2], ())], [False] * 2) == [2, 4]
+    assert " ".join(sys.modules["released"].notes) == "setup app( own( inner ) ) app( batch )"
+
+
+@pytest.mark.parametrize(("name", "error"), [("missing", "no attribute 'missing'"), ("notes", "is a list")])
+def test_a_wrong_around_fails_the_release(load: Load, name: str, error: str) -> None:
+    functions, phase = load(TASKS, around=f"released:{name}")
+    assert not functions and error in phase.error
