@@ -225,6 +225,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             ```
         """
         remote, call_many = self._remote(fn), None
+        title = remote.title
         if tracing.current() is not None:
             return iter([remote(*item) for item in zip(*iterables, strict=False)])
         if isinstance(remote, RemoteFunction):
@@ -233,7 +234,10 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             call_many = remote.call_many
             if type(fn) not in _WITHOUT_OBJECTS:
                 remote = partial(self._call_item, fn, remote)
-        mapped = MappedCalls(remote, iterables, call_many, errors=errors, timeout_s=timeout, ahead=buffersize)
+        mapped = MappedCalls(
+            remote, iterables, call_many, errors=errors, timeout_s=timeout, ahead=buffersize, title=title
+        )
+        self.calls.channel.answers.maps[id(mapped)] = mapped
         if not mapped.is_sent:
             with self._maps_lock:
                 self._maps = [each for each in (*self._maps, mapped) if not each.is_sent]

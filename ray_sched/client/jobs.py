@@ -119,6 +119,9 @@ class JobRequests:
         kind, message = message_types.LIST_SCHEDULES, pb.ListSchedules()
         return self._ask(kind, message, pb.ScheduleList, "list schedules", READ_ATTEMPTS).schedules
 
+    def history(self, wanted: pb.ReadHistory) -> pb.History:
+        return self._ask(message_types.READ_HISTORY, wanted, pb.History, "read the history", READ_ATTEMPTS)
+
     def limit(self, limit: pb.SetLimit) -> None:
         self._ask(
             message_types.SET_LIMIT, limit, cb.GenericResponse, f"set limit {limit.name!r}", READ_ATTEMPTS

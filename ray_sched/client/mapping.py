@@ -30,6 +30,7 @@ from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
+from ray_sched.wire import calls_pb2 as pb
 
 T = TypeVar("T")
 
@@ -43,6 +44,10 @@ MOST_UNREAD: Final = 100_000
 """Results for constant items that wait for the program, once it has begun to take them."""
 BLOCK: Final = 200
 """Constant items whose calls are made together. When the last of these calls ends, the next block follows."""
+COUNT_S: Final = 1.0
+"""From this age on, the web page shows how far a map is."""
+COUNTED_PER_S: Final = 100_000
+"""A large map counts its ended calls less often, so that counting takes about 1 % of the time."""
 
 Item = tuple[Any, ...]
 """The arguments of one call."""
@@ -68,6 +73,7 @@ class Mapping:
         call_many: Only for a function that cannot change any more, so that any thread may call it.
         timeout_s: All results must be there so many seconds from now.
         ahead: Treat all iterables as iterators, and read them so many items ahead.
+        title: The function's name for the web page.
     """
 
     def __init__(
@@ -79,6 +85,7 @@ class Mapping:
         errors: str = "raise",
         timeout_s: float | None = None,
         ahead: int | None = None,
+        title: str = "",
     ) -> None:
         if errors not in ("raise", "return"):
             raise BadMessageError(f'errors = {errors!r} is not allowed: give "raise" or "return"')
@@ -87,6 +94,13 @@ class Mapping:
         self._returns_errors = errors == "return"
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
         self._call = function
+        self._title = title
+        self._began = time.monotonic()
+        self._count_at = self._began + COUNT_S
+        self._made = 0
+        self._done: int | None = None
+        """How many calls had ended at the last count; None before the first one."""
+        self._total = _length_of(iterables)
         self._context = contextvars.copy_context()
         """The caller's. It has the calls' depth and span."""
         self._pid = os.getpid()
@@ -157,6 +171,19 @@ class Mapping:
     def stop(self, error: Exception | None = None) -> None:
         """Make no further calls. Whoever waits for their results gets the error, or CancelledError."""
         self._end(error or concurrent.futures.CancelledError())
+
+    def state(self) -> pb.MapState | None:
+        """Return how far the map is; None while it is new, and when it is over."""
+        now = time.monotonic()
+        if now >= self._count_at:
+            made, calls = self._made, self._calls.copy()
+            self._done = max(0, made - sum(not future.has_ended() for _, future, _ in calls))
+            self._count_at = now + COUNT_S / 2 + len(calls) / COUNTED_PER_S
+        is_over = self.is_sent and (not self._calls or self._done == self._made)
+        if self._done is None or is_over:
+            return None
+        total, age_ms = self._made if self.is_sent else self._total, int(1000 * (now - self._began))
+        return pb.MapState(function=self._title, done=self._done, total=total, age_ms=age_ms)
 
     # --- taking results ---
 
@@ -234,6 +261,7 @@ class Mapping:
         size = future.argument_bytes
         self._bytes += size
         self._calls.append((item, future, size))
+        self._made += 1
         return future
 
     def _send_blocks(self, count: int) -> None:
@@ -265,6 +293,7 @@ class Mapping:
             return None
         if futures is not None:
             self._calls += zip(items, futures, itertools.repeat(0))
+            self._made += len(futures)
         else:
             futures = [each for item in items if not self.is_sent and (each := context.run(self._send, item))]
         if len(items) < BLOCK:
@@ -285,6 +314,14 @@ def _constant(iterables: Sequence[Iterable[Any]]) -> list[Iterable[Any]] | None:
         ):
             return None
     return [tuple(each) if type(each) is list else each for each in iterables]
+
+
+def _length_of(iterables: Sequence[Any]) -> int | None:
+    """Return how many items a map has; None if an iterable has no length, or one that is too large."""
+    try:
+        return min(map(len, iterables))
+    except Exception:
+        return None
 
 
 def _add_note(error: BaseException, item: Item, number: int) -> None:

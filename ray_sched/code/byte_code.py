@@ -44,7 +44,7 @@ def uses_of(code: CodeType) -> Uses:
     imports: list[Import] = []
     aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
     stores = False
-    for inner in _codes_in(code):
+    for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
         for index, step in enumerate(steps):
@@ -79,11 +79,12 @@ def uses_of(code: CodeType) -> Uses:
     return Uses(global_paths, local_paths, imports, stores)
 
 
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
+def codes_in(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of a function, and that of the functions that are defined in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _codes_in(constant)
+            yield from codes_in(constant)
 
 
 def _add(paths: dict[str, frozenset[Path]], name: str, path: Path) -> None:

@@ -20,6 +20,7 @@ from ray_sched.code.captured import Captured
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
+from ray_sched.code.source_lines import lines_of
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.serialization.values import PROTOCOL
@@ -85,6 +86,7 @@ def build_function(
         raise BadMessageError(
             f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
+    value.lines.extend(lines_of(captured.functions))
     if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
         value.variables.add(name=RUN, value=program.run.encode())
     message = cb.Function(name=name, signature=signature, expires=expires)

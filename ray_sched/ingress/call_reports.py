@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -41,6 +42,8 @@ MAX_WAITING_SHOWN: Final = 100
 MAX_RETRIES_SHOWN: Final = 20
 MAX_INPUTS_SHOWN: Final = 3
 MAX_LOCKS_SHOWN: Final = 20
+SAME_TIME_S: Final = 0.01
+"""A time changes by less on its way to the disk and back."""
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
@@ -269,7 +272,7 @@ def trace(
 ) -> Work[ActorTrace]:
     """Return what is known about a call, a key, a function, a DAG, an executor or a request."""
     found = (yield from _named(owner, name))[-MAX_FOUND:]
-    lines = [line for call in found for line in _lines(owner, call, policy, executors)]
+    lines = [line for call in _without_copies(found) for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
     if any(isinstance(call.state, Queued) for call in found):
         current += [
@@ -299,6 +302,15 @@ def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
             break
         yield len(some)
     return found[::-1]
+
+
+def _without_copies(calls: list[Call]) -> Iterator[Call]:
+    """Yield each call once. A job that comes back from its row is a second record, with a shorter history."""
+    came_at: dict[str, list[float]] = defaultdict(list)
+    for call in calls:
+        if not any(math.isclose(call.came_at, at, abs_tol=SAME_TIME_S) for at in came_at[call.id]):
+            came_at[call.id].append(call.came_at)
+            yield call
 
 
 def _has_name(owner: CallOwner, call: Call, name: str) -> bool:

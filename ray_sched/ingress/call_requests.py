@@ -23,6 +23,7 @@ from ray_sched.core.owner.accepting import Refusals
 from ray_sched.core.owner.option_checks import check_options
 from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.slices import LongWork
+from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
 from ray_sched.ingress.cancelling import Cancelling
 from ray_sched.ingress.job_handler import JobHandler
@@ -78,6 +79,7 @@ class CallRequests:
         counts: Counts,
         reply: Callable[[Peer, Reply], None],
     ) -> None:
+        self.maps = OpenMaps()
         self._owner = owner
         self._jobs = jobs
         self._ledger = jobs.ledger
@@ -214,6 +216,7 @@ class CallRequests:
         confirmation = parse(pb.Confirmation, body)
         self._check_caller(confirmation.caller, confirmation.reply_to)
         self._owner.results.futures.on_heard(confirmation.caller, now)
+        self.maps.on_report(confirmation.caller, confirmation.maps, now)
         if (numbers := self.accepted.pop((peer[0], peer[1][0]), None)) is not None:
             self._reply((peer[0], [peer[1][0], ACCEPTED, b""], False), Reply(b"".join(numbers)))
         return pb.Confirmation(

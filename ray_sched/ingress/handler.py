@@ -510,6 +510,7 @@ class CallHandler:
             "dags": len(self._dispatcher.plans),
             **call_reports.status(self.owner, now),
             **self.jobs.status(now),
+            "maps": self.requests.maps.shown(now),
             "takes_calls": self.takes_calls,
             "program_names": dict(self.programs.names),
         }

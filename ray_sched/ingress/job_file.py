@@ -22,6 +22,7 @@ from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.errors import KvsError
+from ray_sched.kvs import history_table
 from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
@@ -271,6 +272,8 @@ class JobFile:
                 latest = {start.limit: start.at for start in changes.starts}
                 for sql in _OLD_STARTS, _MISDATED_STARTS:
                     writer.executemany(sql, latest.items())
+            if changes.history:
+                history_table.add(writer, changes.history)
             if changes.uses:
                 uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
                 writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
@@ -301,6 +304,10 @@ class JobFile:
         """Let the present statement fail. Any thread may call it."""
         if self.is_open:
             self._lister.interrupt()
+
+    def history(self, wanted: jobs_pb2.ReadHistory, unix_s: float) -> jobs_pb2.History:
+        with self._as_kvs_error():
+            return history_table.read(self._lister, wanted, unix_s)
 
     def needs(self) -> set[tuple[str, str]]:
         """Return the program and the function of each open or failed job."""

@@ -341,6 +341,16 @@ class JobHandler:
         schedules = [listed(row) for _, row in sorted(self.schedules.by_name.items())]
         return pb.ScheduleList(schedules=schedules).SerializeToString()
 
+    def on_history(self, body: bytes, peer: Peer, now: float) -> None:
+        read = partial(self.file.history, parse(pb.ReadHistory, body), self.ledger.unix_s(now))
+
+        def reply(result: Future[pb.History], now: float) -> None:
+            error = _error_of(result)
+            self._outside.reply(peer, refusal(error) if error else Reply(result.result().SerializeToString()))
+
+        self.ledger.note_history(now)
+        self.after_commit(lambda _, now: self._lists.run(read, reply, now))
+
     def on_limit(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.SetLimit, body)
         check_names(self._max_name_bytes, message.name)

@@ -229,6 +229,7 @@ class IngressLoop:
             message_types.SCHEDULE: when_synced(jobs.on_schedule),
             message_types.UNSCHEDULE: when_synced(jobs.on_unschedule),
             message_types.LIST_SCHEDULES: when_synced(jobs.on_list_schedules),
+            message_types.READ_HISTORY: when_synced(jobs.on_history),
             message_types.SET_LIMIT: when_synced(jobs.on_limit),
             message_types.USES: when_synced(jobs.on_uses),
             message_types.LOCATE: when_synced(requests.on_locate),

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, read_only
 from ray_sched.kvs.value_parts import LargeLWW
@@ -46,6 +47,7 @@ FORMATS: Final = (
     ),
     CREATE_STAMPS,
     ADD_GENERATIONS,
+    CREATE_HISTORY,
 )
 TABLES: Final = ("parts", "large", "expiries", "stamps")
 MAX_PARTS: Final = 1 << 20

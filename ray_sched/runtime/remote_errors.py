@@ -36,6 +36,8 @@ _OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 MAX_TRACEBACK: Final = 20_000
 """Characters. Of a longer traceback, the end is sent."""
 MAX_LINE: Final = MAX_TRACEBACK // 2
+_HASH: Final = re.compile(GENERATED_MARK + r"[0-9a-f]{12}(?:\Wb\d+w\d+r\d+p\w*)?")
+"""The generated part of a name. It may end with the function's settings."""
 
 
 @pickled_by_former_name
@@ -103,8 +105,13 @@ def title(name: str) -> str:
     return str(name).partition(GENERATED_MARK)[0]
 
 
+def without_hashes(text: str) -> str:
+    """Return a text with the titles of the functions and DAGs that it names."""
+    return _HASH.sub("", text)
+
+
 def _with_source(trace: str) -> str:
-    """Add the files and source lines of this program's functions, which were sent without them."""
+    """Add the source lines that the executor does not have: those of functions among the arguments."""
     modules = [module for name, module in list(sys.modules.items()) if is_own(name)]
     files = [file for module in modules if (file := getattr(module, "__file__", None))]
 

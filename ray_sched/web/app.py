@@ -31,7 +31,7 @@ from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
 from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
-from ray_sched.web import recent_calls
+from ray_sched.web import history, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function_call, is_set, state_of
@@ -78,6 +78,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/api/calls", pages.recent_calls),
         Route("/api/calls/{id:path}", pages.recent_call),
         Route("/api/jobs", pages.jobs),
+        Route("/api/history", pages.history),
         Route("/api/schedules", pages.schedules),
         Route(HEALTH, pages.health),
         Route("/metrics", pages.metrics),
@@ -288,7 +289,7 @@ class _Pages:
         return JSONResponse({"calls": await self._ask(recent_calls.latest, self._view, *wanted)})
 
     async def recent_call(self, request: Request) -> Response:
-        found = await self._ask(recent_calls.one, self._view, request.path_params["id"])
+        found = await self._ask(recent_calls.one, self._view, self._calls.jobs, request.path_params["id"])
         if found is None:
             raise ProblemError(404, f"no call {request.path_params['id']!r} is remembered")
         return JSONResponse(found)
@@ -297,11 +298,22 @@ class _Pages:
         query = request.query_params
         limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
         wanted = jobs_pb2.ListJobs(state=query.get("state"), newest_first=True, limit=limit)
+        wanted.function, wanted.since = (
+            query.get("function", ""),
+            _number(query.get("since", "0"), "since", 0, 1e11),
+        )
         try:
             page = await self._ask(self._calls.jobs.page, wanted)
         except BadMessageError as error:
             raise ProblemError(422, str(error)) from None
         return JSONResponse({"jobs": [*map(_fields, page.jobs)], "has_more": bool(page.next_page)})
+
+    async def history(self, request: Request) -> Response:
+        query = request.query_params
+        minutes = int(_number(query.get("minutes", "60"), "minutes", 1, history.WEEK_MINUTES))
+        return JSONResponse(
+            await self._ask(history.read, self._calls.jobs, minutes, query.get("function", ""))
+        )
 
     async def schedules(self, request: Request) -> Response:
         return JSONResponse({"schedules": [*map(_fields, await self._ask(self._calls.jobs.schedules))]})

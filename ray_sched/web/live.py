@@ -123,7 +123,7 @@ class Live:
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
                 "retrying": ingress.get("retrying_calls", 0),
             },
-            **{name: ingress.get(name, []) for name in ("limits", "locks", "results")},
+            **{name: ingress.get(name, []) for name in ("limits", "locks", "maps", "results")},
             "rates": self._all.rates(now, self._since),
             "executors": [
                 _executor(executor, status.get(names.executor_role(executor["ip"], executor["tid"]), {}))
@@ -168,7 +168,7 @@ def _executor(executor: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, 
         "type": executor["type"],
         "state": "overloaded" if executor["overloaded"] else "running" if is_busy else "idle",
         "utilization": executor["utilization"],
-        "functions": executor["functions"],
+        "functions": [*dict.fromkeys(map(title, executor["functions"]))],
         "running": running,
     }
 

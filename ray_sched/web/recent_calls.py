@@ -10,13 +10,16 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from operator import itemgetter
 from typing import Any, Final
 
+from ray_sched.client.jobs import JobRequests
 from ray_sched.cluster import names
 from ray_sched.core.executing.run_log import ALL, MAX_RETURNED, FinishedRun
-from ray_sched.ingress.call_reports import CallReport
-from ray_sched.runtime.remote_errors import title
+from ray_sched.ingress.call_reports import WAITING, CallReport
+from ray_sched.runtime.remote_errors import title, without_hashes
 from ray_sched.web.group_view import GroupView
+from ray_sched.wire import jobs_pb2
 
 _ALL: Final = 10_000
 """As many as the Ingress remembers."""
@@ -45,22 +48,33 @@ def latest(view: GroupView, search: str, name: str, limit: int, state: str = "")
     return [_row(call, runs[call.id], arguments) for call in calls[:limit]]
 
 
-def one(view: GroupView, call_id: str) -> dict[str, Any] | None:
+def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | None:
     """Return a call with its steps, its prints and its trace; None if the Ingress does not remember it."""
     if (call := view.one_call(call_id)) is None:
         return None
     runs, arguments = _details(view)
-    events: list[dict[str, Any]] = [
-        {"time": at, "text": text}
-        for account in view.why(call.id).values()
-        for at, text in (*account.events, *((time.time(), now) for now in account.current))
-    ]
-    row = _row(call, runs[call.id], arguments)
+    accounts = view.why(call.id).values()
+    events = [event for account in accounts for event in account.events]
+    current = [text for account in accounts for text in account.current]
+    if call.state != WAITING:
+        events += [(time.time(), text) for text in current]
+    events.sort(key=itemgetter(0))
+    job = _ended_job(jobs, call)
+    row = _row(call._replace(sent_at=call.sent_at or job.started_at), runs[call.id], arguments)
     return row | {
+        "arguments": row["arguments"] or job.arguments,
         "steps": _steps(row, runs[call.id]),
-        "prints": view.prints(call.id),
-        "events": sorted(events, key=lambda event: event["time"]),
+        "prints": view.prints(call.id) or [*job.prints],
+        "traceback": job.traceback,
+        "why": [*map(without_hashes, current)] if call.state == WAITING else [],
+        "events": [{"time": at, "text": without_hashes(text)} for at, text in events],
     }
+
+
+def _ended_job(jobs: JobRequests, call: CallReport) -> jobs_pb2.Job:
+    """Return what the disk has of a job that has ended. The actors forget that sooner."""
+    found = jobs.page(jobs_pb2.ListJobs(ids=[call.id])).jobs if call.ended_at else ()
+    return found[0] if found else jobs_pb2.Job()
 
 
 def _details(view: GroupView) -> tuple[Mapping[str, Runs], dict[str, str]]:

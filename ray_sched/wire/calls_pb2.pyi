@@ -240,16 +240,30 @@ class Receipt(_message.Message):
     def __init__(self, received: _Optional[int] = ..., seen: _Optional[int] = ...) -> None: ...
 
 class Confirmation(_message.Message):
-    __slots__ = ("caller", "reply_to", "stream", "receipt")
+    __slots__ = ("caller", "reply_to", "stream", "receipt", "maps")
     CALLER_FIELD_NUMBER: _ClassVar[int]
     REPLY_TO_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    MAPS_FIELD_NUMBER: _ClassVar[int]
     caller: str
     reply_to: str
     stream: int
     receipt: Receipt
-    def __init__(self, caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., stream: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+    maps: _containers.RepeatedCompositeFieldContainer[MapState]
+    def __init__(self, caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., stream: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., maps: _Optional[_Iterable[_Union[MapState, _Mapping]]] = ...) -> None: ...
+
+class MapState(_message.Message):
+    __slots__ = ("function", "done", "total", "age_ms")
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    function: str
+    done: int
+    total: int
+    age_ms: int
+    def __init__(self, function: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class Lookup(_message.Message):
     __slots__ = ("names", "caller", "reply_to", "resumes")

@@ -168,7 +168,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "items", "joined", "joint", "blob", "input")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "items", "joined", "joint", "blob", "input")
     class AnnotationNamesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +188,7 @@ class Value(_message.Message):
     DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
     SETUP_FIELD_NUMBER: _ClassVar[int]
     ANNOTATION_NAMES_FIELD_NUMBER: _ClassVar[int]
+    LINES_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -205,12 +206,25 @@ class Value(_message.Message):
     data_bytes: int
     setup: bytes
     annotation_names: _containers.ScalarMap[str, bytes]
+    lines: _containers.RepeatedCompositeFieldContainer[SourceLines]
     items: int
     joined: _containers.RepeatedScalarFieldContainer[int]
     joint: bytes
     blob: BlobRef
     input: str
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
+
+class SourceLines(_message.Message):
+    __slots__ = ("file", "first", "text", "functions")
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
+    file: str
+    first: int
+    text: str
+    functions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, file: _Optional[str] = ..., first: _Optional[int] = ..., text: _Optional[str] = ..., functions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Arguments(_message.Message):
     __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs")

@@ -139,6 +139,47 @@ class Uses(_message.Message):
     keys: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, program: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class ReadHistory(_message.Message):
+    __slots__ = ("minutes", "step_minutes", "function")
+    MINUTES_FIELD_NUMBER: _ClassVar[int]
+    STEP_MINUTES_FIELD_NUMBER: _ClassVar[int]
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    minutes: int
+    step_minutes: int
+    function: str
+    def __init__(self, minutes: _Optional[int] = ..., step_minutes: _Optional[int] = ..., function: _Optional[str] = ...) -> None: ...
+
+class History(_message.Message):
+    __slots__ = ("since", "until", "step_s", "by_time", "by_function")
+    class Counts(_message.Message):
+        __slots__ = ("at", "function", "calls", "failed", "retries", "waited_s", "longest_wait_s")
+        AT_FIELD_NUMBER: _ClassVar[int]
+        FUNCTION_FIELD_NUMBER: _ClassVar[int]
+        CALLS_FIELD_NUMBER: _ClassVar[int]
+        FAILED_FIELD_NUMBER: _ClassVar[int]
+        RETRIES_FIELD_NUMBER: _ClassVar[int]
+        WAITED_S_FIELD_NUMBER: _ClassVar[int]
+        LONGEST_WAIT_S_FIELD_NUMBER: _ClassVar[int]
+        at: int
+        function: str
+        calls: int
+        failed: int
+        retries: int
+        waited_s: float
+        longest_wait_s: float
+        def __init__(self, at: _Optional[int] = ..., function: _Optional[str] = ..., calls: _Optional[int] = ..., failed: _Optional[int] = ..., retries: _Optional[int] = ..., waited_s: _Optional[float] = ..., longest_wait_s: _Optional[float] = ...) -> None: ...
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    STEP_S_FIELD_NUMBER: _ClassVar[int]
+    BY_TIME_FIELD_NUMBER: _ClassVar[int]
+    BY_FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    since: int
+    until: float
+    step_s: int
+    by_time: _containers.RepeatedCompositeFieldContainer[History.Counts]
+    by_function: _containers.RepeatedCompositeFieldContainer[History.Counts]
+    def __init__(self, since: _Optional[int] = ..., until: _Optional[float] = ..., step_s: _Optional[int] = ..., by_time: _Optional[_Iterable[_Union[History.Counts, _Mapping]]] = ..., by_function: _Optional[_Iterable[_Union[History.Counts, _Mapping]]] = ...) -> None: ...
+
 class SetLimit(_message.Message):
     __slots__ = ("name", "concurrency", "rate", "window_s")
     NAME_FIELD_NUMBER: _ClassVar[int]

@@ -60,6 +60,36 @@ export interface Release {
   error: string;
 }
 
+export interface Progress {
+  done: number;
+  total: number | null;
+  text: string;
+}
+
+export interface OpenMap {
+  function: string;
+  done: number;
+  /** Unknown for an iterator that has not ended. */
+  total: number | null;
+  age_s: number;
+}
+
+export interface Counts {
+  /** Those that have ended. */
+  calls: number;
+  failed: number;
+  retries: number;
+  waited_s: number;
+  longest_wait_s: number;
+}
+
+export interface History {
+  since: number;
+  step_s: number;
+  steps: (Counts & { time: number })[];
+  functions: (Counts & { name: string })[];
+}
+
 export interface Live {
   time: number;
   group: string;
@@ -67,6 +97,7 @@ export interface Live {
   limits: { name: string; use: string; waiting: number }[];
   /** Those with the most calls. */
   locks: { name: string; first: string; calls: number }[];
+  maps: OpenMap[];
   results: { machine: string; results: number; bytes: number }[];
   rates: Rates;
   executors: Executor[];
@@ -94,6 +125,7 @@ export interface Call {
   next_attempt_at: number | null;
   /** Other calls, a limit or a lock; empty for anything else. */
   waits_for: string;
+  progress: Progress | null;
 }
 
 /** What has ended. */
@@ -110,6 +142,10 @@ export interface Step {
 export interface CallDetails extends Call {
   steps: Step[];
   prints: string[];
+  /** Of its error. */
+  traceback: string;
+  /** Why it waits. */
+  why: string[];
   events: { time: number; text: string }[];
 }
 
@@ -125,6 +161,10 @@ export interface Job {
   error: string;
   traceback: string;
   schedule: string;
+  progress: Progress | null;
+  /** Only a failed job has these two. */
+  arguments: string;
+  prints: string[];
 }
 
 export interface Schedule {
@@ -166,8 +206,8 @@ export const retry = (id: string) => request(`calls/${encodeURIComponent(id)}/re
 
 export const isOpen = (call: Pick<Call, "state">) => call.state === "waiting" || call.state === "running";
 
-/** Return the JSON at a path, read again each second for as long as `changes` says so. */
-export function usePolled<T>(path: string, changes: (data: T) => boolean = () => true) {
+/** Return the JSON at a path, read again and again for as long as `changes` says so. */
+export function usePolled<T>(path: string, changes: (data: T) => boolean = () => true, period_ms = 1000) {
   const [answer, setAnswer] = useState<{ data?: T; problem?: Problem }>({});
   useEffect(() => {
     let timer = 0;
@@ -178,7 +218,7 @@ export function usePolled<T>(path: string, changes: (data: T) => boolean = () =>
         .catch((problem) => ({ problem }));
       if (left) return;
       setAnswer((last) => ({ data: last.data, ...next }));
-      if (!next.data || changes(next.data)) timer = setTimeout(read, 1000);
+      if (!next.data || changes(next.data)) timer = setTimeout(read, next.data ? period_ms : 1000);
     };
     read();
     return () => {

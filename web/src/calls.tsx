@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 import { type Call, type CallDetails, type Problem, type Step, cancel, isOpen, usePolled } from "./api";
-import { clock, duration, exactClock } from "./format";
+import { clock, duration, exactMoment } from "./format";
 import { ProblemBox } from "./problem";
+import { ProgressBar } from "./progress";
 
 export function CallsPage() {
   const [search, setSearch] = useState("");
@@ -67,6 +68,7 @@ export function CallTable({ limit, ...wanted }: Wanted) {
                 <a href={`#/calls/${encodeURIComponent(call.id)}`}>{call.name}</a>
                 {call.arguments && <code class="muted">({call.arguments})</code>}
                 <Attempts call={call} />
+                {call.progress && <ProgressBar of={call.progress} />}
                 {call.error && <small class="red">{call.error}</small>}
               </td>
               <td class="wide">{clock(call.came_at)}</td>
@@ -138,8 +140,17 @@ export function CallPage({ id }: { id: string }) {
         {isOpen(call) && <CancelButton call={call} />}
       </header>
       <p class="muted">
-        Call <code>{call.id}</code>, came at {exactClock(call.came_at)}
+        Call <code>{call.id}</code>
       </p>
+      {call.progress && <ProgressBar of={call.progress} />}
+      {call.why.length > 0 && (
+        <section class="card" aria-label="Why it waits">
+          <h2>Why it waits</h2>
+          {call.why.map((text) => (
+            <p>{text}</p>
+          ))}
+        </section>
+      )}
       <Timeline call={call} />
       {failed ? (
         <ProblemBox
@@ -148,7 +159,7 @@ export function CallPage({ id }: { id: string }) {
           traceback={failed.traceback}
         />
       ) : (
-        call.error && <ProblemBox title={call.error} />
+        call.error && <ProblemBox title={call.error} traceback={call.traceback} />
       )}
       {call.prints.length > 0 && (
         <section aria-label="Prints">
@@ -160,7 +171,7 @@ export function CallPage({ id }: { id: string }) {
       <ol class="card events">
         {call.events.map(({ time, text }) => (
           <li>
-            <time>{exactClock(time)}</time> {text}
+            <time>{exactMoment(time)}</time> {text}
           </li>
         ))}
       </ol>

@@ -1,27 +1,28 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
-import { clock } from "./format";
-import type { Sample } from "./live";
+import { moment } from "./format";
 
 const HEIGHT = 84;
 const SHORTEST_S = 20;
 
-export interface Line {
-  of: keyof Sample;
+export interface Line<Values> {
+  of: keyof Values;
   /** A colour of the style sheet. */
   color: "blue" | "amber" | "red";
   label?: string;
 }
 
-interface Props {
+interface Props<Name extends string> {
   title: string;
-  lines: Line[];
-  samples: Sample[];
+  lines: Line<Record<Name, number>>[];
+  samples: Record<Name | "time", number>[];
+  /** What to show above the lines instead of the latest values. */
+  whole?: Partial<Record<Name, number>>;
   format: (value: number) => string;
 }
 
-/** Lines over the last minutes, with the latest values above, or those at the pointer. */
-export function Chart({ title, lines, samples, format }: Props) {
+/** Lines over time, with the latest values above, or those at the pointer. */
+export function Chart<Name extends string>({ title, lines, samples, whole, format }: Props<Name>) {
   const place = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(null);
   const [pointed, setPointed] = useState<number | null>(null);
@@ -72,18 +73,19 @@ export function Chart({ title, lines, samples, format }: Props) {
     ]);
   }, [samples]);
 
-  const shown = samples[pointed ?? samples.length - 1] ?? samples.at(-1);
+  const atPointer = pointed === null ? undefined : samples[pointed];
+  const shown = atPointer ?? whole ?? samples.at(-1);
   return (
     <figure class="card chart">
       <figcaption>
         <span class="muted">
-          {title} {pointed !== null && shown && <time>{clock(shown.time)}</time>}
+          {title} {atPointer && <time>{moment(atPointer.time)}</time>}
         </span>
         <span class="values">
           {lines.map(({ of, color, label }) => (
             <span key={of}>
               {label && <small class={color}>{label} </small>}
-              <strong>{shown && format(shown[of])}</strong>
+              <strong>{shown && format(shown[of] ?? 0)}</strong>
             </span>
           ))}
         </span>

@@ -11,7 +11,8 @@ export function duration(ms: number | null): string {
   if (ms > 0 && ms < 1) return `${Math.round(ms * 1000)} µs`;
   if (ms < 1000) return `${number(ms)} ms`;
   if (ms < 120_000) return `${number(ms / 1000)} s`;
-  return `${number(ms / 60_000)} min`;
+  if (ms < 7_200_000) return `${number(ms / 60_000)} min`;
+  return `${number(ms / 3_600_000)} h`;
 }
 
 /** Return a latency, which is 0 if nothing ran. */
@@ -28,5 +29,5 @@ export function moment(unix_s: number): string {
 }
 
 /** With milliseconds. */
-export const exactClock = (unix_s: number) =>
-  `${clock(unix_s)}.${String(Math.floor((unix_s % 1) * 1000)).padStart(3, "0")}`;
+export const exactMoment = (unix_s: number) =>
+  `${moment(unix_s)}.${String(Math.floor((unix_s % 1) * 1000)).padStart(3, "0")}`;

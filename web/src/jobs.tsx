@@ -3,6 +3,7 @@ import { type Job, type Schedule, isOpen, retry, usePolled } from "./api";
 import { CancelButton, Loading, OnceButton, State, StateFilter } from "./calls";
 import { moment } from "./format";
 import { ProblemBox } from "./problem";
+import { ProgressBar } from "./progress";
 
 export function JobsPage() {
   const [state, setState] = useState("");
@@ -59,8 +60,9 @@ function ScheduleTable() {
   );
 }
 
-function JobTable({ state }: { state: string }) {
-  const { data, problem } = usePolled<{ jobs: Job[]; has_more: boolean }>(`api/jobs?state=${state}`);
+export function JobTable({ state, name = "", since = 0 }: { state: string; name?: string; since?: number }) {
+  const query = new URLSearchParams({ state, function: name, since: `${since}` });
+  const { data, problem } = usePolled<{ jobs: Job[]; has_more: boolean }>(`api/jobs?${query}`);
   if (problem) return <ProblemBox {...problem} />;
   if (!data) return <Loading />;
   if (!data.jobs.length) return <p class="card muted">No {state} jobs</p>;
@@ -102,16 +104,19 @@ const JobRow = ({ job }: { job: Job }) => (
       <State of={job.state} />
     </td>
     <td class="name">
-      <span>{job.function}</span>
+      <a href={`#/calls/${encodeURIComponent(job.id)}`}>{job.function}</a>
+      {job.arguments && <code class="muted">({job.arguments})</code>}
+      {job.progress && <ProgressBar of={job.progress} />}
       <small class="muted">
         <code>{job.id}</code>
         {job.schedule && ` · schedule ${job.schedule}`}
         {job.state === "waiting" && job.due_at > 0 && ` · due at ${moment(job.due_at)}`}
       </small>
-      {job.traceback ? (
+      {job.traceback || job.prints.length ? (
         <details>
           <summary>{job.error}</summary>
-          <pre>{job.traceback}</pre>
+          {job.traceback && <pre>{job.traceback}</pre>}
+          {job.prints.length > 0 && <pre aria-label="Prints">{job.prints.join("\n")}</pre>}
         </details>
       ) : (
         job.error && <small class="red">{job.error}</small>

@@ -6,8 +6,9 @@ import { FirstFunction } from "./examples";
 import { duration, latency, number } from "./format";
 import { Load } from "./load";
 import type { Sample } from "./live";
+import { MapTable } from "./progress";
 
-const CHARTS: { title: string; format: (value: number) => string; lines: Line[] }[] = [
+const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sample>[] }[] = [
   { title: "Calls a second", format: number, lines: [{ of: "calls", color: "blue" }] },
   {
     title: "Latency",
@@ -36,6 +37,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           <Chart key={chart.title} samples={samples} {...chart} />
         ))}
       </section>
+      <MapTable maps={live.maps} />
       <section>
         <h2>
           Executors{" "}

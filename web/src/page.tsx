@@ -2,12 +2,13 @@ import { render } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { CallPage, CallsPage } from "./calls";
 import { DagPage, FunctionPage, FunctionsPage } from "./functions";
+import { HistoryPage } from "./history";
 import { JobsPage } from "./jobs";
 import { useLive } from "./live";
 import { Overview } from "./overview";
 
-const TABS = { "": "Overview", functions: "Functions", calls: "Calls", jobs: "Jobs" };
-const KINDS = ["functions", "dags", "calls", "jobs"];
+const TABS = { "": "Overview", functions: "Functions", calls: "Calls", jobs: "Jobs", history: "History" };
+const KINDS = ["functions", "dags", "calls", "jobs", "history"];
 
 /** Return the parts of the address after `#/`; none for an unknown address, which shows the overview. */
 function useRoute() {
@@ -67,6 +68,7 @@ function App() {
         {live && kind === "dags" && <DagPage key={name} live={live} name={name} />}
         {live && kind === "calls" && (name ? <CallPage key={name} id={name} /> : <CallsPage />)}
         {live && kind === "jobs" && <JobsPage />}
+        {live && kind === "history" && <HistoryPage name={name} />}
       </main>
     </>
   );

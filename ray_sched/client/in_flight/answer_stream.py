@@ -6,14 +6,17 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 import time
-from collections.abc import Callable, Sized
-from typing import Final
+from collections.abc import Callable, Iterator, Sized
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import Presence
 from ray_sched.core.calls.numbering import Incoming
+from ray_sched.core.stats.open_maps import MAX_MAPS
 from ray_sched.errors import NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
@@ -28,6 +31,10 @@ CHECK_S: Final = 10.0
 """While calls are open, the scheduler must answer a request in this time; then the next one is sent."""
 SILENT_S: Final = 60.0
 """If it misses all answers for this time, which is enough for a restart, the calls end with an error."""
+
+
+class OpenMap(Protocol):
+    def state(self) -> pb.MapState | None: ...
 
 
 class AnswerStream:
@@ -50,6 +57,8 @@ class AnswerStream:
         on_silent: Callable[[str], None],
         presence: Presence | None = None,
     ) -> None:
+        self.maps: WeakValueDictionary[int, OpenMap] = WeakValueDictionary()
+        """Those of this client, by their ids. Each confirmation says how far they are."""
         self._presence = presence
         self._connection = connection
         self._caller = caller
@@ -99,12 +108,18 @@ class AnswerStream:
         message = pb.Confirmation(
             caller=self._caller, reply_to=self._connection.reply_to, stream=self._id, receipt=receipt
         )
+        if self.maps:
+            message.maps.extend(self._map_states())
         parts, what = [message.SerializeToString(), CONFIRMATION], "confirm results"
         with contextlib.suppress(RaySchedError):
             if wait_s:
                 self._on_confirmed(self._connection.request(ports.FUNCTION_CALL, parts, what, wait_s))
             else:
                 self._connection.send_request(ports.FUNCTION_CALL, parts, what, CONFIRM_S, self._on_confirmed)
+
+    def _map_states(self) -> Iterator[pb.MapState]:
+        maps = filter(None, (each() for each in self.maps.valuerefs()))
+        return itertools.islice(filter(None, (each.state() for each in maps)), MAX_MAPS)
 
     def _on_confirmed(self, reply: list[bytes] | RaySchedError) -> None:
         if not isinstance(reply, RaySchedError) and not any(reply[1:]):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
-from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import QueueFullError, RaySchedError, RefusedError
+from ray_sched.runtime.remote_errors import without_hashes
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import ERRORS, parse
 
@@ -20,7 +19,6 @@ _REASONS: Final[dict[int, str]] = {
 """For original schedulers, which send a code without a reason."""
 
 
-_HASH: Final = re.compile(GENERATED_MARK + "[0-9a-f]{12}")
 """In the names of functions and DAGs without a public name."""
 
 
@@ -37,7 +35,7 @@ def response_in(
     response = parse(cb.GenericResponse, raw)
     if response.success:
         return response
-    text = _HASH.sub("", b"".join(reason).decode(errors="replace"))
+    text = without_hashes(b"".join(reason).decode(errors="replace"))
     if response.retry_after_ms:
         raise QueueFullError(f"{what}: {text}")
     raise refusal(response.error, text, what, invalid)

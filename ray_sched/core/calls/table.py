@@ -35,6 +35,7 @@ from ray_sched.core.calls.states import (
     State,
     Transition,
 )
+from ray_sched.core.stats.tallies import Tallies
 from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.calls_pb2 import Cancellation
 
@@ -101,6 +102,8 @@ class CallTable:
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
+        self.tallies = Tallies()
+        """For the ledger, which takes them."""
         self._on_ruled = on_ruled
         self._has_ledger = has_ledger
 
@@ -171,6 +174,8 @@ class CallTable:
         Raises IllegalTransitionError, and has then changed nothing.
         """
         _check(calls, event, state)
+        if calls:
+            self.tallies.count(calls, event, state, now)
         values = runs if results is None else records.values_of(results)
         self.records.append((event, [call.id for call in calls], now, records.detail_of(state), values))
         if event in (FORGET, SHELVE):
@@ -264,6 +269,7 @@ class CallTable:
             else:
                 self._repeat_other(record)
             self.records.clear()
+            self.tallies.clear()  # the earlier process has counted them
 
     def _repeat_transition(self, record: Record) -> None:
         event, ids, at, detail, values = record

@@ -157,6 +157,10 @@ class Ledger:
             self.changes.starts += [start._replace(at=self.unix_s(start.at)) for start in starts]
             starts.clear()
 
+    def note_history(self, now: float) -> None:
+        """Let the next commit have the counts of all calls so far. If it fails, they are lost."""
+        self.changes.history += self._table.tallies.take(self.unix_s(now))
+
     def set_limit(self, name: str, settings: LimitSettings) -> None:
         """Raises BadMessageError."""
         self.owner.rules.check_new(name, settings)
@@ -199,6 +203,7 @@ class Ledger:
         """Return the next commit. `on_committed` or `on_failed` follows. The last one waits for no result."""
         self.note_changes(now)
         if is_last:
+            self.note_history(now)
             self._inputs.poll()
             self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
         calls = {**self._dirty, **self.unstored} if is_last else self._dirty
@@ -351,6 +356,8 @@ class Ledger:
 
     def tick(self, now: float) -> None:
         self.note_changes(now)
+        if self._table.tallies.is_due(self.unix_s(now)):
+            self.note_history(now)
         self._inputs.poll()
         self._note_inputs(now)
         for call in [*islice(self._far, SLICE)]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.placement.rules import LimitSettings, Start
+from ray_sched.core.stats.tallies import MinuteRow
 from ray_sched.wire import calls_pb2 as pb
 
 WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
@@ -79,9 +80,10 @@ class Commit:
     """When a program has said that it needs a key of the store, by key and program."""
     limits: dict[str, LimitSettings] = field(default_factory=dict)
     starts: list[Start] = field(default_factory=list)
+    history: list[MinuteRow] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.removed or self.rows or self.schedules or self.uses or self.limits or self.starts)
+        return any(vars(self).values())
 
 
 class Rows(Protocol):

@@ -22,6 +22,7 @@ from typing import Any, Final
 from ray_sched.code import sources
 from ray_sched.code.function_code import RUN, UNAVAILABLE
 from ray_sched.code.served import Served
+from ray_sched.code.source_lines import with_lines
 from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
@@ -298,6 +299,13 @@ class Functions:
         """As `LoadedPrograms.explain`."""
         if self._programs is not None:
             self._programs.explain(error)
+
+    def with_source(self, name: str, traceback: str) -> str:
+        """Add the source lines that a loaded function has brought along to a traceback."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        with suppress(BadMessageError):  # it is a bare pickle
+            return with_lines(traceback, parse(cb.Value, loaded.body).lines if loaded else ())
+        return traceback
 
     def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
         """Load a function that was registered again. If its body is the same, keep it with its state."""

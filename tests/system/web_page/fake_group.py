@@ -141,6 +141,7 @@ class Group:
             "queue": {"calls": waiting, "oldest_s": waiting * 0.04, "retrying": 0},
             "limits": [],
             "locks": [],
+            "maps": [],
             "results": [],
             "apps": APPS if self.functions else [],
             "rates": rates(at, 40 if self.functions else 0),
@@ -193,6 +194,22 @@ def rates(at: float, calls: float, errors: bool = True) -> dict[str, float]:
     }
 
 
+def history(now: float) -> dict[str, Any]:
+    """Return an invented day."""
+
+    def counts(calls: float, failed: int) -> dict[str, float]:
+        waits = {"waited_s": calls / 50, "longest_wait_s": 0.2 + failed / 3}
+        return {"calls": round(calls), "failed": failed, "retries": 5 * failed, **waits}
+
+    times = range(int(now) - 86_400, int(now), 600)
+    steps = [
+        {"time": at} | counts(3000 + 2000 * math.sin(number / 20), 12 * (60 <= number < 63))
+        for number, at in enumerate(times)
+    ]
+    functions = [{"name": "price"} | counts(4100, 36), {"name": "square"} | counts(452_000, 0)]
+    return {"since": times[0], "step_s": 600, "steps": steps, "functions": functions}
+
+
 class Handler(BaseHTTPRequestHandler):
     group: Group
 
@@ -200,6 +217,10 @@ class Handler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         if url.path == "/api/live":
             self._send_live()
+        elif url.path == "/api/history":
+            self._answer(history(time.time()))
+        elif url.path == "/api/jobs":
+            self._answer({"jobs": [], "has_more": False})
         elif url.path == "/api/calls":
             query = {key: value for key, (value,) in parse_qs(url.query).items()}
             found = [
@@ -212,7 +233,7 @@ class Handler(BaseHTTPRequestHandler):
             self._answer({"calls": found[: int(query.get("limit", 100))]})
         elif url.path.startswith("/api/calls/"):
             found = [call for call in list(self.group.calls) if url.path.endswith(call["id"])]
-            self._answer(found[0] | {"prints": []}) if found else self._fail(404, "Unknown call")
+            self._answer(found[0] | {"prints": [], "why": []}) if found else self._fail(404, "Unknown call")
         else:
             file = STATIC / (Path(url.path).name or "index.html")
             self._answer(file.read_bytes(), type=mimetypes.guess_type(file)[0] or "")

@@ -118,7 +118,13 @@ def test_a_group_without_functions_shows_how_to_make_one(browser: Browser) -> No
 
 @pytest.mark.parametrize(
     ("name", "width", "scheme"),
-    [("overview", 1280, "light"), ("dag", 1280, "light"), ("call", 1280, "dark"), ("phone", 390, "dark")],
+    [
+        ("overview", 1280, "light"),
+        ("dag", 1280, "light"),
+        ("call", 1280, "dark"),
+        ("phone", 390, "dark"),
+        ("history", 1280, "light"),
+    ],
 )
 def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: int, scheme: str) -> None:
     page.goto(fake_address)
@@ -130,6 +136,9 @@ def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: i
     if name == "call":
         page.get_by_role("row", name="done").first.get_by_role("link").click()
         expect(page.get_by_label("Timeline")).to_be_visible()
+    if name == "history":
+        page.get_by_role("link", name="History").click()
+        expect(page.get_by_role("row", name="price")).to_be_visible()
     if folder := os.environ.get("SCREENSHOTS"):
         page.wait_for_timeout(1500)
         page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)

@@ -1,0 +1,48 @@
+"""How far the maps of programs are. Only a program knows that: it may not have made all calls yet."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any, Final
+
+from ray_sched.core.stats.arrivals import MAX_NAME
+from ray_sched.wire.calls_pb2 import MapState
+
+MAX_MAPS: Final = 20
+"""Of one client."""
+MAX_CLIENTS: Final = 100
+SILENT_S: Final = 10.0
+"""A client reports each second while it waits for results. After this time, its maps are not shown."""
+
+
+class OpenMaps:
+    def __init__(self) -> None:
+        self._by_client: OrderedDict[str, tuple[float, list[dict[str, Any]]]] = OrderedDict()
+
+    def on_report(self, client: str, maps: Sequence[MapState], now: float) -> None:
+        """Take in all open maps of a client."""
+        if not maps:
+            self._by_client.pop(client, None)
+            return
+        self._by_client[client] = now, [_described(each) for each in maps[:MAX_MAPS]]
+        if len(self._by_client) > MAX_CLIENTS:
+            self._by_client.popitem(last=False)
+
+    def shown(self, now: float) -> list[dict[str, Any]]:
+        """Return the maps for `status`."""
+        return [
+            each | {"program": client}
+            for client, (reported_at, maps) in self._by_client.items()
+            for each in maps
+            if now - reported_at < SILENT_S
+        ]
+
+
+def _described(state: MapState) -> dict[str, Any]:
+    return {
+        "function": state.function[:MAX_NAME],
+        "done": state.done,
+        "total": state.total if state.HasField("total") else None,
+        "age_s": state.age_ms / 1000,
+    }
