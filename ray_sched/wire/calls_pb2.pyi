@@ -38,7 +38,7 @@ class CallOptions(_message.Message):
     def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., max_waiting: _Optional[int] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "step", "schedule", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "step", "schedule", "request_id")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class CallHeader(_message.Message):
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     HAS_FILES_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLACED_FILES_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_FILES_FIELD_NUMBER: _ClassVar[int]
     OUTER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
     TAKES_KEPT_BLOBS_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +107,7 @@ class CallHeader(_message.Message):
     origin: str
     has_files: bool
     has_replaced_files: bool
+    keeps_files: bool
     outer_locks: _containers.ScalarMap[str, str]
     stay_bytes: int
     takes_kept_blobs: bool
@@ -119,7 +121,7 @@ class CallHeader(_message.Message):
     step: Step
     schedule: str
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class ArgumentHashes(_message.Message):
     __slots__ = ("key", "call", "function", "functions", "labels", "hashes")
@@ -326,7 +328,7 @@ class Answers(_message.Message):
     def __init__(self, caller: _Optional[str] = ..., stream: _Optional[int] = ..., number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures")
+    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures", "takes_blobs")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
@@ -339,6 +341,7 @@ class Run(_message.Message):
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
+    TAKES_BLOBS_FIELD_NUMBER: _ClassVar[int]
     session: int
     first: int
     header: bytes
@@ -351,7 +354,8 @@ class Run(_message.Message):
     headers: _containers.RepeatedScalarFieldContainer[bytes]
     pin: str
     failures: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ...) -> None: ...
+    takes_blobs: bool
+    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ..., takes_blobs: bool = ...) -> None: ...
 
 class BlobOrders(_message.Message):
     __slots__ = ("session", "remove", "keep", "writes")

@@ -175,6 +175,18 @@ def test_a_result_key_is_written_and_read_past_the_ingress(machine: Machine) -> 
     assert machine.has_plain_value("chosen")
 
 
+def test_a_dag_with_branches_writes_its_result_key_past_the_ingress(machine: Machine) -> None:
+    client = machine.client
+    for name in "source", "left", "right":
+        client.register(lambda library, *_: 0, name)
+    client.register(lambda library, *_: np.ones(SIZE // 8), "sink")
+    links = [("source", "left"), ("source", "right"), ("left", "sink"), ("right", "sink")]
+    client.register_dag("diamond", ["source", "left", "right", "sink"], links)
+    moved = moved_by(lambda: client.call_dag("diamond", {}, output_key="chosen").done(WAIT_S))
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value("chosen")
+
+
 def test_other_programs_read_a_kept_result_from_the_store(machine: Machine) -> None:
     def work() -> None:
         job = machine.make.enqueue(0.2)

@@ -28,6 +28,7 @@ class PlayedIngress:
     def __init__(self, ip: str) -> None:
         self.confirms = True
         """Whether a leaving executor gets its receipt."""
+        self.takes_blobs = True
         self.sessions: dict[int, int] = {}
         self.progress = defaultdict[int, list[cb.Progress]](list)
         self.outcomes: dict[int, pb.Outcome] = {}
@@ -55,6 +56,7 @@ class PlayedIngress:
         with self._changed:
             numbers = [self.skip(tid) for _ in arguments]
             run = pb.Run(
+                takes_blobs=self.takes_blobs,
                 session=self.sessions[tid], first=numbers[0], header=header.SerializeToString(),
                 functions=functions, ids=[f"id-{number}" for number in numbers],
                 arguments=[each.SerializeToString() for each in arguments],
@@ -67,6 +69,7 @@ class PlayedIngress:
         with self._changed:
             numbers = [self.skip() for _ in calls]
             run = pb.Run(
+                takes_blobs=self.takes_blobs,
                 session=self.sessions[0], first=numbers[0], ids=[f"id-{number}" for number in numbers],
                 pin=pin, headers=[header.SerializeToString() for header, _ in calls],
                 arguments=[arguments.SerializeToString() for _, arguments in calls],

@@ -479,4 +479,4 @@ def _may_be_blob(request: RunRequest) -> bool:
     header = request.header
     if isinstance(request, OriginalRequest) or header.is_continued or header.to.address:
         return False
-    return not (header.is_stored and header.is_step)
+    return not (header.is_stored and header.is_step) or bool(header.stay_bytes)

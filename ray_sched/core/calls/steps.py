@@ -148,8 +148,8 @@ class DagRun:
                 is_first=not plan.preceding[position], is_long=is_long, stay_bytes=STAY_BYTES,
             )  # fmt: skip
             fields.step.MergeFrom(step)
-            if len(plan.sinks) > 1:  # a caller can fetch only the result of a call that has ended
-                fields.stay_bytes = 0
+            if len(plan.sinks) > 1 and not has_next:  # only a call that has ended can own a large result
+                fields.stay_bytes = fields.step.stay_bytes = 0
             if len(header.derived) >= MAX_HEADERS:
                 header.derived.clear()
             derived = header.derived[known] = Header(fields.SerializeToString())

@@ -165,9 +165,9 @@ class Outcomes:
             or first + len(ids) > LAST_NUMBER
         ):
             raise BadMessageError("a run needs an id and arguments for each call")
-        code = tuple(run.functions), tuple(run.codes), run.pin
-        in_batch = [run_header(header, *code) for header in run.headers] if run.headers else None
-        headers = in_batch or repeat(run_header(run.header, *code))
+        common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
+        in_batch = [run_header(header, *common) for header in run.headers] if run.headers else None
+        headers = in_batch or repeat(run_header(run.header, *common))
         if first > scheduler.received + 1:
             self._miss(scheduler, scheduler.received + 1, first - 1)
         elif not ids:

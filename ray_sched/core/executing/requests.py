@@ -22,8 +22,10 @@ from ray_sched.wire.codec import parse
 class RunHeader(Header):
     """What the requests of a batch have in common. It is worked out once for all of them."""
 
-    def __init__(self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], pin: str) -> None:
-        """For `functions`, `codes` and `pin` see `Run`. Raises BadMessageError."""
+    def __init__(
+        self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], pin: str, takes_blobs: bool
+    ) -> None:
+        """For all but `raw` see `Run`. Raises BadMessageError."""
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
@@ -45,7 +47,7 @@ class RunHeader(Header):
             self.is_stored or self.is_kept or self.is_continued
         )
         """Whether only the calling program reads the result, which has its own modules and files."""
-        self.stay_bytes = self._stay_bytes()
+        self.stay_bytes = self._stay_bytes() if takes_blobs else 0
         """A result of this size or more is a blob; 0: none is."""
 
     def _stay_bytes(self) -> int:
@@ -54,7 +56,7 @@ class RunHeader(Header):
         if self.as_json or self.is_continued or self.to.address:  # their readers need the bytes in a message
             return 0
         if self.is_stored:
-            return 0 if self.is_step else SENT_WHOLE_BYTES
+            return self.fields.step.stay_bytes if self.is_step else SENT_WHOLE_BYTES
         is_understood = self.fields.takes_kept_blobs or not self.is_kept
         return self.fields.stay_bytes if is_understood else 0
 
@@ -63,9 +65,11 @@ _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
 
 
 def run_header(
-    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), pin: str = ""
-) -> RunHeader:
-    return (_cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader)(raw, functions, codes, pin)
+    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), pin: str = "",
+    takes_blobs: bool = False,
+) -> RunHeader:  # fmt: skip
+    make = _cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader
+    return make(raw, functions, codes, pin, takes_blobs)
 
 
 class RunRequest:

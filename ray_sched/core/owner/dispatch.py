@@ -543,7 +543,7 @@ _without_references: Final = lru_cache(maxsize=1024)(Request)
 @lru_cache(maxsize=256)
 def _run_fields(header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...], pin: str) -> bytes:
     return pb.Run(
-        header=header.raw if header else b"", functions=functions, codes=codes, pin=pin
+        header=header.raw if header else b"", functions=functions, codes=codes, pin=pin, takes_blobs=True
     ).SerializeToString()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import queue
 from contextlib import closing, nullcontext
+from typing import Any
 
 import pytest
 
@@ -30,6 +31,17 @@ def test_a_kept_result_is_a_blob_only_for_a_client_that_follows_it(bench: Bench,
     outcome = bench.ingress.outcome(bench.ingress.run("random", options=pb.CallOptions(key="k"), **caller))
     assert answer_forms.is_blob(outcome.value) == answer_forms.is_blob(outcome.stored) == is_understood
     assert is_understood or len(loads(outcome.value)) == LARGE
+
+
+@pytest.mark.parametrize("destination", [{"options": pb.CallOptions(key="k")}, {"result_key": "out"}])
+def test_an_ingress_of_an_earlier_version_gets_the_result_itself(bench: Bench, destination: Any) -> None:
+    """It would store the name of a blob as the result."""
+    bench.register("random", lambda library: os.urandom(LARGE))
+    bench.start()
+    bench.ingress.takes_blobs = False
+    caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "takes_kept_blobs": True}
+    outcome = bench.ingress.outcome(bench.ingress.run("random", **destination, **caller))
+    assert len(loads(outcome.value)) == LARGE and not outcome.stored
 
 
 def test_a_repeated_write_undoes_no_later_one(bench: Bench) -> None:
