@@ -371,6 +371,9 @@ def _why_kept(owner: CallOwner, call: Call) -> str:
     if (blob := owner.blobs.of.get(call)) is not None:
         places = ", ".join([*blob.machines, "the store"] if blob.key else blob.machines)
         facts.append(f"its result of {blob.size} bytes is " + (f"at {places}" if places else "lost"))
+    if call.arguments and (given := owner.given.of.get(call)) is not None:
+        place = "its program" if given.in_program else "the store"
+        facts.append(f"it holds large arguments in {place}, to run again")
     if call.holders:
         holders = (each.value + (f" ({count})" if count > 1 else "") for each, count in call.holders.items())
         facts.append(f"it is kept for {', and for '.join(holders)}")

@@ -20,11 +20,12 @@ from ray_sched.core.calls.programs import is_program
 from ray_sched.core.calls.states import Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.owner.accepting import Refusals
+from ray_sched.core.owner.given import given_in
 from ray_sched.core.owner.option_checks import check_options
 from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
-from ray_sched.errors import BadMessageError, NoSuchDagError, RaySchedError
+from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
 from ray_sched.ingress.cancelling import Cancelling
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
@@ -117,10 +118,12 @@ class CallRequests:
             self._check_batch(batch, ids, size)
             if batch.replaces:
                 for id, each in zip(ids, arguments, strict=True):
-                    self._owner.replace_arguments(id, each, now)
+                    self._owner.replace_arguments(header_of(batch.header), id, each, now)
                 return
             header = self._checked(header_of(batch.header))
             new = self._new_among(header, ids, size, now) if header.is_kept else []
+            if header.has_files and new:
+                self._check_stored(header, dict(zip(ids, arguments, strict=True)), new)
         except RaySchedError as error:
             submitted.refusals += [(id, error) for id in ids]
             return
@@ -166,6 +169,16 @@ class CallRequests:
         if new and owner.mode.is_durable and not (header.key and owner.results.keys.is_taken(header)):
             self._jobs.file.check_room(size)
         return new
+
+    def _check_stored(self, header: Header, arguments: dict[str, bytes], new: list[str]) -> None:
+        """Raise KvsError if the store has lost a large argument of the `new` jobs meanwhile."""
+        owner = self._owner
+        joins = header.key and owner.results.keys.is_taken(header)
+        if joins or not (header.is_job and owner.mode.is_durable):
+            return
+        for given in filter(None, [given_in(header, arguments[id]) for id in new]):
+            if not all(map(self._jobs.file.has_value, given.keys)):
+                raise KvsError("the store has lost the large arguments of this job: make it again")
 
     def _reply_after_commit(
         self, peer: Peer, submitted: _Submitted, error: RaySchedError | None, now: float

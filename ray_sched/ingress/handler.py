@@ -207,6 +207,8 @@ class CallHandler:
         self._has_more = owner.send_waiting(now)
         if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
             self._ledger.note_changes(now)
+        if owner.table.with_files:
+            owner.given.follow_table(now)
         owner.blobs.flush()
         owner.results.callers.flush(now)
         self.save()

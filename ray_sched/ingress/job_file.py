@@ -234,6 +234,10 @@ class JobFile:
     def has_expired(self, unix_s: float) -> bool:
         return bool(self._read(f"{_EXPIRED} LIMIT 1", unix_s))
 
+    def has_value(self, key: str) -> bool:
+        """Return whether the store that shares this file has a key."""
+        return bool(self._read("SELECT 1 FROM parts WHERE key = ? LIMIT 1", key))
+
     def check_room(self, size: int) -> None:
         """Raise KvsError unless the disk, or the file itself, has room for new jobs of so many bytes."""
         with self._as_kvs_error():
@@ -277,6 +281,8 @@ class JobFile:
             if changes.uses:
                 uses = [(*use, unix_s) for use, unix_s in changes.uses.items()]
                 writer.executemany("INSERT OR REPLACE INTO uses VALUES (?, ?, ?)", uses)
+            for use, is_needed in changes.given.items():
+                writer.execute(_HOLD if is_needed else _LET_GO, use)
         if self.is_durable:
             self.stamps = (Stamp(inode, start, commits + 1),)
             with self._as_kvs_error():  # as `synchronous=FULL` would, but the store can write meanwhile
@@ -289,14 +295,16 @@ class JobFile:
             return writer.execute(sql, (unix_s,)).rowcount == EXPIRED_AT_ONCE
 
     def renew_uses(self, programs: set[str], unix_s: float) -> None:
-        """Keep the uses of these programs, and delete those of others after `USES_KEPT_S`."""
+        """Keep the uses of these programs, and those of rows. Delete all others after `USES_KEPT_S`."""
         with self._transaction() as writer:
             users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
             for some in _chunks([*users & programs], IDS_AT_ONCE):
                 writer.execute(
                     f"UPDATE uses SET unix_s = ? WHERE program IN {_marks(len(some))}", [unix_s, *some]
                 )
-            writer.execute("DELETE FROM uses WHERE unix_s < ?", (unix_s - USES_KEPT_S,))
+            has_row = "EXISTS (SELECT 1 FROM jobs WHERE id = uses.program)"
+            sql = f"DELETE FROM uses WHERE unix_s < ? AND NOT {has_row}"
+            writer.execute(sql, (unix_s - USES_KEPT_S,))
 
     # --- for the thread that makes lists ---
 
@@ -365,6 +373,9 @@ class JobFile:
         return numbers
 
 
+_HOLD: Final = "INSERT OR IGNORE INTO uses VALUES (?, ?, 0)"
+"""A row holds a large argument with its id in the place of a program, and for no time beyond its own."""
+_LET_GO: Final = "DELETE FROM uses WHERE key = ? AND program = ?"
 _WINDOW_S: Final = "(SELECT window_s FROM limits WHERE name = ?1)"
 _OLD_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - {_WINDOW_S}"
 _MISDATED_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s > ?2 + {_WINDOW_S}"

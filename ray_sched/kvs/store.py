@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
-from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
+from ray_sched.core.calls.destination import GIVEN, RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
@@ -38,6 +38,8 @@ MAX_RESULTS: Final = 1 / 16
 """The share of the store that results may take which were also sent to their callers."""
 MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
+MAX_WITH_GIVEN: Final = 1 / 2
+"""A large argument is refused if it would fill the store beyond this share. It can travel in a message."""
 SWEPT_PARTS: Final = 16
 """How many parts of large values `sweep` deletes at once."""
 MIN_RECHECK_S: Final = 10.0
@@ -184,7 +186,7 @@ class Store:
         change = value.merge(lattice, replaces=replaces)
         if change is not None:
             added = change.added_bytes + new_bytes
-            if added > 0 and self.bytes + added > self._max_bytes:
+            if added > 0 and self.bytes + added > self._max_bytes_for(key):
                 change.undo()
                 self._discard_unless(None, lattice)
                 raise self._full()
@@ -260,8 +262,11 @@ class Store:
     def check_room(self, key: str, size: int) -> None:
         """Raise StoreFullError if a large value of this key has no room."""
         value = self._values.get(key)
-        if self.bytes + size - (0 if value is None else value.bytes) > self._max_bytes:
+        if self.bytes + size - (0 if value is None else value.bytes) > self._max_bytes_for(key):
             raise self._full()
+
+    def _max_bytes_for(self, key: str) -> float:
+        return self._max_bytes * (MAX_WITH_GIVEN if key.startswith(GIVEN) else 1)
 
     def new_number(self) -> int:
         """Return a number for a large value."""

@@ -12,9 +12,13 @@ from ray_sched.wire.codec import parse, parse_text
 
 STORED, WATCH, PROGRESS = b"stored:", b"watch:", b"running:"
 RESEND: Final = b"resend:"
-"""The call waits for arguments that need no files (`Batch.replaces`)."""
+"""The call waits for arguments that are all in the message (`Batch.replaces`)."""
+KEEP: Final = b"keep:"
+"""The same, but they may be in the store."""
+FREE: Final = b"free:"
+"""The call will not run again, so its program may remove the files of its arguments."""
 _BLOB: Final = cb.Value(blob=cb.BlobRef(size=1)).SerializeToString()[:2]
-_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, _BLOB
+_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, KEEP, FREE, _BLOB
 
 
 class AtKey(NamedTuple):

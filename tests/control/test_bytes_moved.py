@@ -1,4 +1,4 @@
-"""How many bytes travel for one large result that only the next call reads, on one machine.
+"""How many bytes travel for one large value that only one call reads, on one machine.
 
 The whole group is in this process, so the kernel's counters of its TCP connections have all traffic.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import gc
 import os
 import socket
 import struct
@@ -21,11 +22,15 @@ import numpy as np
 import pytest
 
 import ray_sched
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import Reader
 from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.cluster import names
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import LONG_CALL_S, ONCE, RESULTS
+from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
 from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.kvs import store
 from ray_sched.kvs.client import KvsClient
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import ports
@@ -71,11 +76,13 @@ def moved_by(work: Callable[[], object]) -> Moved:
 
 
 class Machine:
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, *, is_durable: bool = False) -> None:
         settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
         settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
+        settings["kvs.path"] = str(folder / "store.db") if is_durable else ""
         config = Config(host=HOST).replace(**settings)
-        policy = stack.enter_context(group(config))[names.POLICY]
+        actors = stack.enter_context(group(config))
+        policy, self.ingress = actors[names.POLICY], actors[names.INGRESS]._loop.calls
         executor = ExecutorServer(config, 0)
         executor.start()
         stack.callback(executor.stop)
@@ -83,6 +90,8 @@ class Machine:
         eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
         self.client = client = stack.enter_context(contextlib.closing(ray_sched.connect(HOST)))
         self.kvs = stack.enter_context(KvsClient(HOST, HOST))
+        self.written: list[str] = []
+        """The keys of all large arguments that were ever stored."""
         self.make = client.function(lambda pause_s=0.0: time.sleep(pause_s) or np.ones(SIZE // 8))
         self.total = client.function(lambda values: int(values.sum()))
         assert self.total(np.ones(1)).result(WAIT_S) == 1
@@ -93,15 +102,27 @@ class Machine:
         if key:
             eventually(lambda: self.kvs.existing([key]), "the result is stored")
 
+    def given_keys(self) -> list[str]:
+        """Return the keys of the large arguments in the store."""
+        return self.kvs.existing(self.written)
+
     def has_plain_value(self, key: str) -> bool:
         """Return whether the store has the result as original programs read it."""
         return self.kvs.get_bytes(key) == dumps(np.ones(SIZE // 8))
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[Machine]:
+def machine(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Machine]:
+    def noting(kvs: KvsClient, key: str, *rest: Any, put: Any = KvsClient.put_expiring) -> None:
+        machine.written += [key] * key.startswith(GIVEN)
+        put(kvs, key, *rest)
+
     with ExitStack() as stack:
-        yield Machine(stack, tmp_path)
+        machine = Machine(stack, tmp_path, is_durable=getattr(request, "param", False))
+        monkeypatch.setattr(KvsClient, "put_expiring", noting)
+        yield machine
 
 
 def test_futures_move_nothing(machine: Machine) -> None:
@@ -211,3 +232,123 @@ def test_with_full_folders_results_go_straight_to_the_store(
     monkeypatch.setattr(ResultFolder, "add", no_room)
     produce, prefix = PRODUCERS.get(producer, (lambda make: make(), ""))
     assert moved_by(work).to_ingress < OVERHEAD
+
+
+# --- arguments ---
+
+durable = pytest.mark.parametrize("machine", [True], ids=["durable"], indirect=True)
+VALUES = np.ones(SIZE // 8)
+
+
+def check_through_store(machine: Machine, work: Callable[[], int]) -> None:
+    """The argument goes to the store and from there to the executor, and is freed."""
+    results = []
+    moved = moved_by(lambda: results.append(work()))
+    assert results == [SIZE // 8]
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+def test_an_argument_moves_nothing(machine: Machine) -> None:
+    assert moved_by(lambda: machine.consume(VALUES)).in_all < OVERHEAD
+
+
+@durable
+def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
+    check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))
+
+
+@pytest.mark.parametrize("way", ["no files", "one connection"])
+def test_the_argument_of_a_program_without_files_goes_through_the_store(
+    machine: Machine, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = f"{HOST}:{ports.RELAY}" if way == "one connection" else HOST
+    if way == "no files":  # as with keys
+        monkeypatch.setattr(ArgumentFiles, "may_use_files", lambda *_: False)
+    with contextlib.closing(ray_sched.connect(host)) as client:
+        total = client.function(lambda values: int(values.sum()))
+        assert total(np.ones(1)).result(WAIT_S) == 1
+        results = []
+        assert moved_by(lambda: results.append(total(VALUES).result(WAIT_S))).to_ingress < OVERHEAD
+    assert results == [SIZE // 8] and len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+def test_an_argument_that_the_executor_cannot_fetch_goes_through_the_store(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Reader, "_here", lambda *_: None)
+    monkeypatch.setattr(Reader, "_from_origins", lambda *_: None)
+    check_through_store(machine, lambda: machine.total(VALUES).result(WAIT_S))
+
+
+def test_an_open_call_has_its_argument_from_the_store_after_close(machine: Machine, tmp_path: Path) -> None:
+    def wait_for(path: Path) -> None:
+        while not path.exists():
+            time.sleep(0.01)
+
+    def work() -> int:
+        with contextlib.closing(ray_sched.connect(HOST)) as client:
+            gate = client.submit(wait_for, tmp_path / "closed")
+            total = client.function(lambda _, values, path: path.write_text(str(int(values.sum()))))
+            total(gate, VALUES, answer)
+        monkeypatch.setattr(Reader, "_here", lambda *_: None)
+        (tmp_path / "closed").touch()
+        eventually(lambda: answer.exists() and answer.read_text(), "the call runs")
+        return int(answer.read_text())
+
+    answer = tmp_path / "answer"
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        check_through_store(machine, work)
+
+
+@durable
+def test_stored_arguments_are_as_they_were_given(machine: Machine) -> None:
+    text, items = "é" * SIZE, [bytes(SIZE)]
+    describe = machine.client.function(lambda a, b, c, *, d: (a == "é" * SIZE, b is c[0], len(b[0]), d))
+    assert describe.enqueue(text, items, [items], d=(1, 2)).result(WAIT_S) == (True, True, SIZE, (1, 2))
+    assert len(machine.written) == 2
+
+
+@durable
+def test_a_failed_job_holds_its_argument_for_a_retry(machine: Machine, tmp_path: Path) -> None:
+    total = machine.client.function(lambda values, path: path.read_text() or int(values.sum()))
+    job = total.enqueue(VALUES, tmp_path / "mended")
+    assert isinstance(job.exception(WAIT_S), FileNotFoundError)
+    eventually(lambda: not machine.ingress.owner.given.of, "the job is only a row")
+    (tmp_path / "mended").touch()
+    machine.client.retry(job.id)
+    assert machine.client.future(job.id).result(WAIT_S) == SIZE // 8
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+@durable
+def test_an_argument_that_the_store_refuses_travels_in_the_message(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
+    assert machine.total.enqueue(VALUES).result(WAIT_S) == SIZE // 8
+    assert len(machine.written) == 1 and not machine.given_keys()
+
+
+def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Machine) -> None:
+    def files() -> list[str]:
+        return [
+            name
+            for name in os.listdir(shared_files.folder())
+            if shared_files.is_own(name) and "." not in name
+        ]
+
+    before = files()
+    doubled = machine.client.function(lambda values: 2 * values).options(retries=1)(VALUES)
+    last = machine.client.function(lambda values: values / 2).options(retries=1)(doubled)
+    assert last.done(WAIT_S)
+    del doubled
+    with contextlib.closing(ResultFolder.of(HOST)) as folder:
+        eventually(lambda: len(folder.names()) == 1, "the first result is freed")
+        folder.remove(*folder.names())
+    machine.consume(last)
+    assert not machine.written and len(files()) == len(before) + 1
+    del last
+    eventually(lambda: gc.collect() is None or files() == before, "the file is freed")

@@ -35,7 +35,7 @@ from ray_sched.core.owner import attempts
 from ray_sched.core.policies import load_policy
 from ray_sched.ingress import earlier_files, handler, job_handler
 from ray_sched.wire import calls_pb2 as pb
-from tests.faults import simulated_clocks
+from tests.faults import simulated_arguments, simulated_clocks
 from tests.faults import simulated_table as table
 from tests.faults.simulated_clocks import Clocks
 from tests.faults.simulated_executors import Executor, OriginalExecutor
@@ -116,13 +116,16 @@ class Simulation:
                 self.pipelines.read_all()
                 self._settle()
                 self.pipelines.check_freed()
+                simulated_arguments.check_files_freed(world, self.programs)
             if world.limits:
                 world.limits.check_free()
             self._check_store()
             if world.jobs:
                 world.jobs.find_all()
                 self._settle()
+            running = [each.id for each in self.programs if each.is_up]
             self._check_leaks()
+            simulated_arguments.check_freed(world, running)
 
     def _plan(self) -> None:
         world, rng = self.world, self.rng
@@ -156,7 +159,7 @@ class Simulation:
             for module, name, stand_in in (
                 *((each, "time", self.world) for each in (handler, sending, answer_stream, stored_results)),
                 *((each, "random", self.rng) for each in (sending, in_program)),
-                (sending, "without_files", self.programs[0].without_files),
+                *simulated_arguments.STAND_INS,
                 (handler, "load_policy", lambda settings: POLICY),
                 (earlier_files, "take_over", lambda files, owner, now: None),
                 *(STAND_INS if self.pipelines else ()),
@@ -250,7 +253,7 @@ class Simulation:
             and not result_key
             and sometimes(0.9 if features.has_many_streams else 0.3)
         )
-        has_files = is_plain and not (result_key or continuation) and sometimes(0.3)
+        has_files = not (result_key or continuation) and sometimes(0.3)
         if like is not None:
             name, continuation, options, result_key = like.name, like.continuation, like.options, ""
             is_stream, has_files = like.is_stream, like.has_files

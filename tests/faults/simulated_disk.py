@@ -46,6 +46,9 @@ class JobsInMemory(JobFile):
         self._connections[2:] = []  # each process opens it again
         return self._connection
 
+    def is_used(self, key: str) -> bool:
+        return bool(self._read("SELECT 1 FROM uses WHERE key = ?", key))
+
     def ids(self) -> list[str]:
         return [id for (id,) in self._read("SELECT id FROM jobs")]
 
@@ -79,6 +82,9 @@ class Disk(JobsInMemory):
     def open(self) -> None:
         super().open()
         self.sync(len(self._commits))
+
+    def has_value(self, key: str) -> bool:
+        return key in self._world.store.values
 
     def check_room(self, size: int) -> None:
         if self._world.now < self.full_until and self._world.rng.random() < 0.3:  # else it fills up later

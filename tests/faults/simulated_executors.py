@@ -21,6 +21,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RUN
+from tests.faults import simulated_arguments
 from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_nested import NestedCalls
 from tests.faults.simulated_programs import ITEMS
@@ -183,7 +184,8 @@ class Executor(_AnyExecutor):
         world, (ip, tid) = self.world, self.address
         status = internal.ThreadStatus(
             ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
-            origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending, **of_blobs,
+            origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending,
+            reads_stored_arguments=True, **of_blobs,
         )  # fmt: skip
         self._load.fill(
             status, lambda: self.queue.queued_from(self._load.least_depth) + len(self._busy), world.now
@@ -279,10 +281,9 @@ class Executor(_AnyExecutor):
             require(not repeated, "a repeated call runs in a batch of its own", repeated)
 
     def _prepare(self, request: RunRequest, work: Work) -> None:
-        has_files = any(value.shared for each in request.all_arguments() for value in each.values)
         if not self.outcomes.start(request) or request.is_cancelled:
             self._end(request, CANCELLED)
-        elif has_files and (work.are_files_gone or not self._is_near):
+        elif not simulated_arguments.are_readable(request, work, self.world, self._is_near):
             self._end(request, pb.Outcome(kind=pb.Outcome.NOT_SHARED))
         elif (missed := self._read_inputs(request, work)) is not None:
             self.world.seen["an input cannot be fetched"] += 1

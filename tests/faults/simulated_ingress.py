@@ -229,7 +229,7 @@ class Ingress(Process):
                 self.handler.owner.results.on_written(write, "", self.world.now)
 
     def remove(self, key: str) -> None:
-        self.world.store.values.pop(key, None)
+        self.world.store.remove_future(key)
 
     def probe(self, address: Address) -> None:
         executor, now = self.world.executors[address], self.world.now

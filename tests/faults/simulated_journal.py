@@ -126,7 +126,7 @@ class Rules:
                 check_loss(work, self._world)
             case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
                 self._world.seen["a large result is lost before it is stored"] += 1
-                require(not change.may_repeat or work.has_files, "a lost result is made again", work)
+                require(not change.may_repeat, "a lost result is made again", work)
                 check_loss(work, self._world)
                 work.endings.append(change.answer)
                 work.has_failed = True
@@ -214,7 +214,7 @@ class Rules:
         else:
             work.renewals += bool(work.options.key)
             may_be_cancelled = any(each.may_be_cancelled for each in work.lineage())
-            has_cause = may_be_cancelled if end.outcome == pb.Outcome.CANCELLED else work.has_files
+            has_cause = may_be_cancelled if end.outcome == pb.Outcome.CANCELLED else work.are_files_gone
             rule = "only a call that is cancelled or has lost its files does not run"
             require(has_cause, rule, work, end.error)
 
@@ -243,7 +243,7 @@ class Rules:
         else:
             check_loss(source, self._world)
             is_blocked = BLOCKED in error and (source.options.limit or source.options.lock)
-            has_reason = "retries" in error or source.has_files or is_blocked
+            has_reason = "retries" in error or is_blocked
             require(has_reason, "a lost result is made again", source, error)
 
     def _check_failure(self, work: Work, end: Change) -> None:

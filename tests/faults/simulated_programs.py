@@ -17,7 +17,6 @@ from ray_sched.client.future import LargeResult
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.streams import Items
-from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
 from ray_sched.core.calls.programs import detached, program_of
@@ -144,7 +143,7 @@ class Future:
             return
         if isinstance(result, LargeResult):
             read: Any = result.read
-            self.large, self.ref, work.are_files_gone = result, read.args[1], True
+            self.large, self.ref = result, read.args[1]
             self._end()
             return
         self.is_in_store = callable(result)
@@ -179,6 +178,8 @@ class Future:
             has_cause = bool(self.work.options.limit or self.work.options.lock)
         elif isinstance(error, RefusedError) and "original executor" in str(error):
             has_cause = self._program.world.has_original and not self.call.is_accepted
+        elif "the store has lost the large arguments" in str(error):
+            has_cause = self._program.world.was_head_lost or self._may_be_refused
         elif isinstance(error, KeyMissingError):
             is_free = self.work.was_handed_over or (self.work.options.key and self.work.renewals > 0)
             has_cause = (not self._is_own and bool(is_free)) or self._may_be_lost
@@ -238,15 +239,16 @@ class Program(Process):
         self.reply_to = f"tcp://10.0.1.1:{7000 + number}"
         self.futures: list[Future] = []
         self.is_leaving = self.was_taken_for_dead = False
+        self.may_wait = False
+        """Whether it acts in another thread than the one that receives."""
         self._connection = number
         self._numbers = itertools.count(1)
         self._requests: dict[bytes, OnReply] = {}
         itself: Any = self
         store: Any = world.store
-        self.calls = Calls(Contact(itself, store, Peer()), program=self.id)
+        self.calls = Calls(Contact(itself, store, Peer(is_durable=bool(world.jobs))), program=self.id)
+        self.calls.large_arguments._files.in_files = world.rng.random() < 0.7
         self.calls.channel.answers._presence = itself
-        large_values: Any = self.calls.large_values
-        large_values.use_messages = lambda: world.seen.update(["arguments are resent"])
         world.callers[self.reply_to] = self
         self.start()
 
@@ -267,7 +269,7 @@ class Program(Process):
         header = pb.CallHeader(
             name=work.name, is_dag=work.name in DAGS, options=work.options.message(), caller=self.id,
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream,
-            has_files=work.has_files, depth=parent.header.depth + 1 if parent else 0,
+            has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
         if work.continuation:
             following = cb.DagCall(output_key=work.result_key, reply_to=self.reply_to)
@@ -283,7 +285,9 @@ class Program(Process):
             sources: Any = map(self._future_of, work.inputs)
             call.dependencies.futures = {each.id: each for each in sources}
         self.calls.table.unfinished[call.future] = call
+        self.may_wait = True
         self.calls.sender.send(call)
+        self.may_wait = False
         return future
 
     def _future_of(self, work: Work) -> Future | None:
@@ -382,8 +386,10 @@ class Program(Process):
         if not self.is_leaving:
             self.is_leaving = True
             self.calls.batches.send()
-            for call in [each for each in self.calls.table.sent.values() if each.has_files]:
-                self.calls.sender.replace_files(call, lambda refusal: None)
+            arguments, self.may_wait = self.calls.large_arguments, True
+            for large in arguments.leave([*self.calls.table.sent.values()]):
+                arguments.replace(large, lambda refusal: None, to_store=True)
+            self.may_wait = False
         if all(call.is_accepted for call in self.calls.table.unfinished.values()):
             self.world.seen["a program ends with open calls"] += bool(self.calls.table.unfinished)
             self.die(says_goodbye=True)
@@ -459,11 +465,6 @@ class Program(Process):
     def on_message(self, parts: tuple[bytes, ...]) -> None:
         if self.is_up:
             self._on_message(parts[0].decode(), parts[1])
-
-    def without_files(self, header: Header, arguments: bytes) -> bytes:
-        given = arguments_of(self.world.work_in(arguments), False)
-        given.inputs.update(given.FromString(arguments).inputs)
-        return given.SerializeToString(deterministic=True)
 
 
 class OriginalProgram(Process):

@@ -168,6 +168,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "waiting callers": results._watchers or results._unwritten,
         "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
         "large results": _filled(owner.blobs) + _filled(results.futures),
+        "large arguments": owner.given.of or owner.table.with_files,
         "streams": results.callers._streams or results.callers._bytes or owner.table.unread,
         "jobs": _filled(handler.jobs.ledger) + _filled(handler.jobs.ledger._inputs),
     }

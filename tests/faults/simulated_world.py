@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ray_sched.client.options import Options
+from ray_sched.core.calls.destination import GIVEN
+from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import answer_forms
@@ -289,6 +291,7 @@ class Store:
         self.full_until = 0.0
         """Until then it refuses large results."""
         self._world = world
+        self._overdue: set[str] = set()
         self._readers = defaultdict[str, list[concurrent.futures.Future[LWW]]](list)
 
     @property
@@ -302,6 +305,24 @@ class Store:
         self.values[key] = value
         for reader in self._readers.pop(key, ()):
             self._world.after(DELAY_S, reader.set_result, LWW(1, value))
+
+    def put_expiring(self, key: str, value: bytes, ttl_s: int) -> None:
+        if self._world.now < max(self.down_until, self.full_until):
+            raise KvsError("it is full")
+        self._world.seen["a program stores a large argument"] += 1
+        self.put(key, value)
+
+    def remove_future(self, key: str) -> None:
+        """A large argument that a row holds stays until `expire`."""
+        if key.startswith(GIVEN) and self._world.ingress.job_file.is_used(key):
+            self._overdue.add(key)
+        else:
+            self.values.pop(key, None)
+
+    def expire(self) -> None:
+        overdue, self._overdue = self._overdue, set()
+        for key in overdue:
+            self.remove_future(key)
 
     def get(self, key: str) -> LWW | None:
         return LWW(1, self.values[key]) if key in self.values else None

@@ -58,6 +58,8 @@ RARE = (
     "the journal is replaced by a snapshot",
     "a write waits for the store",
     "arguments are resent",
+    "a program stores a large argument",
+    "an executor reads a large argument from the store",
     "a call is found by another program",
     "a program ends with open calls",
     "an original client's call is accepted",

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from ray_sched.client.calls.large_values import LargeValues
+from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.transport.connection import Connection
@@ -28,14 +28,14 @@ class Headers:
     def __init__(
         self,
         connection: Connection,
-        large_values: LargeValues,
+        files: ArgumentFiles,
         sender: pb.CallHeader,
         check: Callable[[str, Options], None],
         shows_prints: bool,
     ) -> None:
         self.shows_prints = shows_prints
         self._connection = connection
-        self._large_values = large_values
+        self._files = files
         self._sender = sender
         self._check = check
         self._cached = lru_cache(maxsize=MAX_CACHED)(self._build)
@@ -49,7 +49,7 @@ class Headers:
             consistency,
             function,
             self._connection.reply_to,
-            self._large_values.origin,
+            self._files.origin,
             (logging.root.level or 1) if self.shows_prints else 0,
             nesting.depth_of_calls(),
         )

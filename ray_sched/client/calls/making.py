@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
+from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.keyed import KeyedCalls
-from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
@@ -48,7 +48,7 @@ class CallMaker:
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
         headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: Leaving, needs: JobNeeds,
-        large_values: LargeValues, keyed: KeyedCalls,
+        files: ArgumentFiles, keyed: KeyedCalls,
     ) -> None:  # fmt: skip
         self._program = program
         self._peer = peer
@@ -61,7 +61,7 @@ class CallMaker:
         self._finder = finder
         self._leaving = leaving
         self._needs = needs
-        self._large_values = large_values
+        self._files = files
         self._keyed = keyed
         self._numbers = itertools.count(1)
 
@@ -96,7 +96,7 @@ class CallMaker:
         given: bytes | Given | None = None if keywords or options.key else small_arguments(args)
         if given is None:
             call.dependencies = ArgumentDependencies()
-            shares = self._large_values.may_use_files(options, bool(future.key))
+            shares = self._files.may_use_files(options, bool(future.key))
             given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
         return self._enqueue(call, given, options) if enqueues else self._start(call, given, options, items)
 
@@ -158,7 +158,7 @@ class CallMaker:
                 output_key=output_key, client_id=client_id, consistency=check_consistency(consistency),
                 depth=nesting.depth_of_calls(), reply_to=self._channel.reply_to,
             )  # fmt: skip
-        shares = continuation is None and self._large_values.may_use_files(options, bool(future.key))
+        shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
         call.functions = [*args]
         return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
@@ -261,9 +261,9 @@ class CallMaker:
         if call.options.key is not None:
             self._keyed.prepare(call, given, self._send)
         if any(value.shared for arguments in by_function.values() for value in arguments.values):
-            self._large_values.serve()
+            self._files.serve()
             call.has_files = True
-            call.change_header(has_files=True, origin=self._large_values.origin)
+            call.change_header(has_files=True, origin=self._files.origin)
         serialized = given.SerializeToString()
         call.future.argument_bytes = len(serialized) + call.dependencies.size
         return serialized

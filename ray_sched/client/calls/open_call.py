@@ -37,7 +37,9 @@ class OpenCall:
     wants_result = True
     """If not, its future ends when the call is accepted: see `Sender._hand_over`."""
     has_files = False
-    """Whether the scheduler has arguments for it that are in files of this program."""
+    """Whether `arguments` name files of this program."""
+    large: SentArguments | None = None
+    """Set when it is sent, if it has large arguments."""
     is_renewed = False
     """Whether its function or DAG was registered again for it."""
     has_renewed_limit = False
@@ -80,11 +82,35 @@ class OpenCall:
         """Whether this client has made the call."""
         return bool(self.header)
 
+    @property
+    def sent_arguments(self) -> bytes:
+        return self.arguments if self.large is None else self.large.message
+
     def change_header(self, **fields: Any) -> None:
         """Give the call a header of its own, with these fields. Empty values change nothing."""
         header = pb.CallHeader.FromString(self.header)
         header.MergeFrom(pb.CallHeader(**fields))
         self.header = header.SerializeToString(deterministic=True)
+
+
+class SentArguments:
+    """Where the scheduler finds the large arguments of a call. This may outlive the call and its future."""
+
+    def __init__(self, call: OpenCall) -> None:
+        self.id, self.what, self.timeout_s = call.future.id, call.future.what, call.timeout_s
+        self.header, self.own = call.header, call.arguments
+        self.has_files, self.files = call.has_files, call.dependencies.files
+        self.size = call.dependencies.size
+        """The bytes in files."""
+        self.message = call.arguments
+        """The arguments as they were last sent."""
+        self.is_in_files = call.has_files
+        """Whether `message` names the files."""
+        self.keys: list[str] = []
+        """Of the values in the store."""
+        self.needs_program = call.has_files
+        """The same for the latest message that has left. Another thread may be about to send `message`."""
+        self.is_freed = False
 
 
 class OpenCalls:

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.keyed import KeyedCalls
 from ray_sched.client.calls.large_results import LargeResults
-from ray_sched.client.calls.large_values import LargeValues
 from ray_sched.client.calls.making import CallMaker
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
@@ -19,6 +19,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import Events
 from ray_sched.client.in_flight.finding import Finder
 from ray_sched.client.in_flight.futures import Futures
+from ray_sched.client.in_flight.large_arguments import LargeArguments
 from ray_sched.client.in_flight.leaving import Leaving
 from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.in_flight.sending import Sender
@@ -66,28 +67,32 @@ class Calls:
             connection, table, events, self.program, reports=contact.is_program, is_for_server=is_for_server
         )
         is_near = peer.is_near(connection)
-        self.large_values = LargeValues(is_near, peer.ip_for_files(contact.open_ip))
+        files = ArgumentFiles(is_near, peer.ip_for_files(contact.open_ip))
+        self.large_arguments = LargeArguments(connection, kvs, peer, channel, files)
         self.large_results = LargeResults(
             connection, kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
         )
         stored = StoredResults(connection, kvs)
-        self.sender = sender = Sender(connection, table, channel, self.renewals)
+        self.sender = sender = Sender(connection, table, channel, self.renewals, self.large_arguments)
         self._receiver = receiver = AnswerReader(
-            connection, table, channel, sender, stored, self.large_values, self.large_results,
+            connection, table, channel, sender, stored, self.large_arguments, self.large_results,
             partial(retry, sender),
         )  # fmt: skip
         futures = Futures(connection, table, channel, receiver)
         self.finder = Finder(
             connection, table, channel, sender, receiver, futures, stored, self.large_results
         )
-        self._leaving = Leaving(connection, table, channel, sender, before_exit)
+        self._leaving = Leaving(connection, table, channel, self.large_arguments, before_exit)
         common = pb.CallHeader(
-            caller=channel.caller, stay_bytes=peer.stay_bytes(is_near), takes_kept_blobs=True
+            caller=channel.caller,
+            stay_bytes=peer.stay_bytes(is_near),
+            takes_kept_blobs=True,
+            keeps_files=peer.frees_files,
         )
-        headers = Headers(connection, self.large_values, common, peer.check_options, shows_prints)
+        headers = Headers(connection, files, common, peer.check_options, shows_prints)
         maker = CallMaker(
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
-            self._leaving, self.needs, self.large_values, KeyedCalls(kvs, table, sender),
+            self._leaving, self.needs, files, KeyedCalls(kvs, table, sender),
         )  # fmt: skip
         connection.subscribe(receiver.on_message, table.fail_sent)
 
@@ -112,6 +117,7 @@ class Calls:
 
     def _on_new_stream(self) -> None:
         self.finder.resume_all()
+        self.large_arguments.check_held()
         self.sender.offer_again()
 
     def new_items(self) -> Items:
@@ -126,7 +132,7 @@ class Calls:
         """End all unfinished calls with NotRunningError. In the group they go on, unless that ends, too."""
         self._leaving.close_streams()
         self._leaving.leave(waits_for_room=False)
-        self.large_values.close()
+        self.large_arguments.close()
         self.large_results.close(ends_group)
         self.channel.say_goodbye()
         for call in [*self.table.unfinished.values(), *self.table.sent.values()]:

@@ -17,7 +17,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.open_call import OpenCall, SentArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
@@ -71,7 +71,7 @@ class Batches:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
         is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
         has_company = in_flight > 1 if self._is_for_server else in_flight > ALONE and is_close
-        size = len(call.arguments)
+        size = len(call.sent_arguments)
         with self._lock:
             calls = self._calls
             if calls and (size >= BATCH_BYTES or call.timeout_s != calls[0].timeout_s):
@@ -112,24 +112,25 @@ class Batches:
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
-        batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.arguments])
+        batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.sent_arguments])
         if call.inputs:
             batch.inputs.add(ids=call.inputs)
         what = f"call {call.future.what}"
         self._request(
-            [batch], call, what, lambda reply: on_reply(next(iter(_refusals(reply).values()), reply))
+            [batch],
+            call.timeout_s,
+            what,
+            lambda reply: on_reply(next(iter(_refusals(reply).values()), reply)),
         )
 
     def replace_arguments(
-        self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]
+        self, large: SentArguments, on_reply: Callable[[list[bytes] | RaySchedError], None]
     ) -> None:
-        """Send the arguments of an open call again. `on_reply` is called if the scheduler does not take
-        them."""
+        """Send the arguments of a call again. `on_reply` is called if the scheduler does not take them."""
         self.send()
-        batch = pb.Batch(ids=[call.future.id], arguments=[call.arguments], replaces=True)
-        self._request(
-            [batch], call, f"send the arguments of {call.future.what}", partial(_refusal_to, on_reply)
-        )
+        batch = pb.Batch(header=large.header, ids=[large.id], arguments=[large.message], replaces=True)
+        what = f"send the arguments of {large.what}"
+        self._request([batch], large.timeout_s, what, partial(_refusal_to, on_reply))
 
     def _plan(self) -> None:
         if (loop := asyncio._get_running_loop()) is not None:
@@ -146,13 +147,13 @@ class Batches:
         batches, all_ids = [], []
         for header, group in groupby(calls, _header):
             batch = [*group]
-            ids, arguments = [call.future.id for call in batch], [call.arguments for call in batch]
+            ids, arguments = [call.future.id for call in batch], [call.sent_arguments for call in batch]
             batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
             if any([call.inputs for call in batch]):
                 batches[-1].inputs.extend([pb.InputIds(ids=call.inputs) for call in batch])
             all_ids += ids
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
-        self._request(batches, calls[0], what, partial(self._on_submitted, calls, all_ids))
+        self._request(batches, calls[0].timeout_s, what, partial(self._on_submitted, calls, all_ids))
         with self._replied:
             self._unaccepted += len(calls)
 
@@ -167,12 +168,12 @@ class Batches:
     def _request(
         self,
         batches: list[pb.Batch],
-        call: OpenCall,
+        timeout_s: float,
         what: str,
         on_reply: Callable[[list[bytes] | RaySchedError], None],
     ) -> None:
         body = pb.Submit(batches=batches).SerializeToString()
-        timeout_s = call.timeout_s + len(body) // SLOWEST_BYTES_PER_S
+        timeout_s += len(body) // SLOWEST_BYTES_PER_S
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:

@@ -120,7 +120,13 @@ class Channel:
 
     def resume(self, names: Sequence[str], on_reply: OnReply) -> None:
         """Ask for the results of calls. The reply has their states. Raises NotRunningError."""
-        lookup = pb.Lookup(names=names, caller=self.caller, reply_to=self.reply_to, resumes=True)
+        self._ask(pb.Lookup(names=names, caller=self.caller, reply_to=self.reply_to, resumes=True), on_reply)
+
+    def look_up(self, names: Sequence[str], on_reply: OnReply) -> None:
+        """The same, but only for their states."""
+        self._ask(pb.Lookup(names=names), on_reply)
+
+    def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
         parts = [lookup.SerializeToString(), LOOKUP]
         self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", REPLY_S, on_reply)
 

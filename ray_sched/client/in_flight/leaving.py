@@ -7,12 +7,11 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.open_call import OpenCalls, SentArguments
 from ray_sched.client.in_flight.channel import Channel
-from ray_sched.client.in_flight.sending import Sender
+from ray_sched.client.in_flight.large_arguments import LargeArguments, fits_in_message
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, ends_normally
-from ray_sched.config import SchedulerConfig
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 
@@ -28,14 +27,14 @@ class Leaving:
         connection: Connection,
         table: OpenCalls,
         channel: Channel,
-        sender: Sender,
+        large_arguments: LargeArguments,
         before_exit: Callable[[], None],
     ) -> None:
         self.is_planned = False
         self._connection = connection
         self._table = table
         self._channel = channel
-        self._sender = sender
+        self._large_arguments = large_arguments
         self._before_exit = before_exit
 
     def plan(self) -> None:
@@ -72,24 +71,25 @@ class Leaving:
         self._channel.batches.send()
         with_files = self._replace_files()
         self._wait_until_accepted(waits_for_room)
-        for call in with_files:
-            reading_s = call.timeout_s + call.dependencies.size / SLOWEST_BYTES_PER_S
-            call.future.done(FOR_EVER_S if waits_for_room else reading_s)
+        for large in with_files:
+            if (call := self._table.sent.get(large.id)) is not None:
+                reading_s = large.timeout_s + large.size / SLOWEST_BYTES_PER_S
+                call.future.done(FOR_EVER_S if waits_for_room else reading_s)
 
-    def _replace_files(self) -> list[OpenCall]:
-        """Send arguments in place of files. Return the calls whose arguments are too large for that."""
-        with_files: list[OpenCall] = []
+    def _replace_files(self) -> list[SentArguments]:
+        """Move the arguments in files to the store, or into messages. Return those that are too large."""
+        with_files: list[SentArguments] = []
 
-        def replace(call: OpenCall) -> None:
-            self._sender.replace_files(call, lambda refusal: with_files.append(call))
-            self._channel.confirm(call.timeout_s + len(call.arguments) / SLOWEST_BYTES_PER_S)
+        def replace(large: SentArguments) -> None:
+            self._large_arguments.replace(large, lambda refusal: with_files.append(large), to_store=True)
+            self._channel.confirm(large.timeout_s + len(large.message) / SLOWEST_BYTES_PER_S)
 
-        for call in [each for each in [*self._table.sent.values()] if each.has_files]:
-            if call.dependencies.size >= SchedulerConfig.max_message_bytes:
-                with_files.append(call)
-            else:
+        for large in self._large_arguments.leave([*self._table.sent.values()]):
+            if fits_in_message(large):
                 with contextlib.suppress(RaySchedError, OSError):
-                    replace(call)
+                    replace(large)
+            else:
+                with_files.append(large)
         return with_files
 
     def _wait_until_accepted(self, waits_for_room: bool) -> None:
@@ -97,7 +97,7 @@ class Leaving:
         while unaccepted := [call for call in [*calls] if call.sent_at and not call.is_accepted]:
             if self._connection.is_closed or self._connection.is_in_callback():
                 break
-            size = sum(len(call.arguments) for call in unaccepted)
+            size = sum(len(call.sent_arguments) for call in unaccepted)
             self._channel.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(PAUSE_S)

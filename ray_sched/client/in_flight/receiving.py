@@ -9,11 +9,11 @@ from functools import partial
 from typing import Final
 
 from ray_sched.client.calls.large_results import LargeResults
-from ray_sched.client.calls.large_values import LargeValues
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.future import LargeResult
 from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.in_flight.large_arguments import LargeArguments
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.in_flight.stored_results import StoredResults
 from ray_sched.client.transport.connection import Connection
@@ -29,6 +29,7 @@ from ray_sched.wire.codec import parse
 from ray_sched.wire.message_types import ANSWERS
 
 _ANSWERS: Final = ANSWERS.decode()
+_ORDERS: Final = answer_forms.KEEP, answer_forms.RESEND, answer_forms.FREE
 
 
 class AnswerReader:
@@ -42,7 +43,7 @@ class AnswerReader:
         channel: Channel,
         sender: Sender,
         stored: StoredResults,
-        large_values: LargeValues,
+        large_arguments: LargeArguments,
         large_results: LargeResults,
         retry: Callable[[OpenCall, cb.Value, RefusedError], bool],
     ) -> None:
@@ -51,7 +52,7 @@ class AnswerReader:
         self._channel = channel
         self._sender = sender
         self._stored = stored
-        self._large_values = large_values
+        self._large_arguments = large_arguments
         self._large_results = large_results
         self._retry = retry
 
@@ -82,6 +83,8 @@ class AnswerReader:
             if (call := sent.get(id)) is None:
                 if answer_forms.is_blob(answer):
                     self._large_results.release(id)
+                elif answer in _ORDERS:
+                    self._on_order(id, None, answer)
                 results.popleft()
                 continue
             try:
@@ -103,22 +106,34 @@ class AnswerReader:
             self.deliver(call, answer)
         elif answer_forms.is_blob(answer):
             id = call.future.id
+            self._large_arguments.hold(call)
             self.deliver(call, self._large_results.held.get(id) or self._large_results.add(id, answer))
-        elif answer == answer_forms.RESEND:
-            self._large_values.use_messages()
-            self._sender.replace_files(call, partial(self._on_not_replaced, call))
+        elif answer in _ORDERS:
+            self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:
             self._table.finish(call, partial(self._stored.read, place.key))
         else:
             self.wait_for_key(call, place.key)
 
-    def _on_not_replaced(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+    def _on_order(self, id: str, call: OpenCall | None, order: bytes) -> None:
+        """Move or free the large arguments of a call, which may have ended here."""
+        arguments = self._large_arguments
+        if order == answer_forms.FREE:
+            arguments.free(id, call)
+        elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
+            on_refused = partial(self._on_not_replaced, large, call)
+            arguments.replace_soon(large, on_refused, to_store=order == answer_forms.KEEP)
+
+    def _on_not_replaced(
+        self, large: SentArguments, call: OpenCall | None, reply: list[bytes] | RaySchedError
+    ) -> None:
         try:
-            response_in(reply, f"call {call.future.what}")
+            response_in(reply, f"call {large.what}")
         except RaySchedError as error:
-            self._table.fail(call, error)
+            if call is not None:
+                self._table.fail(call, error)
             with contextlib.suppress(RaySchedError):
-                self._channel.cancel([call.future.id], pb.Cancellation.WAITING, call.timeout_s)
+                self._channel.cancel([large.id], pb.Cancellation.WAITING, large.timeout_s)
 
     def wait_for_key(self, call: OpenCall, key: str) -> None:
         """End a call when the store has a value at this key."""

@@ -9,16 +9,15 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from ray_sched.client.calls import inputs
-from ray_sched.client.calls.arguments import without_files
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.in_flight.answer_stream import CONFIRM_S
 from ray_sched.client.in_flight.channel import Channel
+from ray_sched.client.in_flight.large_arguments import LargeArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.core.calls.call import header_of
@@ -47,11 +46,13 @@ class Sender:
         table: OpenCalls,
         channel: Channel,
         renewals: Renewals,
+        large_arguments: LargeArguments,
     ) -> None:
         self._connection = connection
         self._table = table
         self._channel = channel
         self._renewals = renewals
+        self._large_arguments = large_arguments
         self._offers: dict[OpenCall, object] = {}
         """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
         self._is_watching = threading.Lock()
@@ -63,6 +64,7 @@ class Sender:
             return
         if call.dependencies.futures and not self._has_inputs(call):
             return
+        self._large_arguments.prepare(call)
         if not call.wants_result:
             self._hand_over(call)
             return
@@ -118,6 +120,7 @@ class Sender:
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
+                self._large_arguments.on_refused(call, reply)
                 if not self._mend(call, error):
                     self._table.fail(call, error)
             else:
@@ -151,14 +154,6 @@ class Sender:
             if call.options.detached:
                 self.send_again(call)
 
-    def replace_files(
-        self, call: OpenCall, on_refused: Callable[[list[bytes] | RaySchedError], None]
-    ) -> None:
-        """Give the scheduler arguments for a call that need no files. Raises RaySchedError, OSError."""
-        if call.has_files:
-            call.arguments, call.has_files = without_files(header_of(call.header), call.arguments), False
-        self._channel.batches.replace_arguments(call, on_refused)
-
     # --- sending again ---
 
     def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
@@ -170,6 +165,7 @@ class Sender:
         try:
             response_in(reply, f"call {call.future.what}")
         except RaySchedError as error:
+            self._large_arguments.on_refused(call, reply)
             if isinstance(error, QueueFullError) and call.waits_for_room:
                 self.send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
                 return

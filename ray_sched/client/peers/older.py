@@ -22,7 +22,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OPTIONS, OWNS_CALLS, TAKES_INPUTS
+from ray_sched.wire.message_types import DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS, TAKES_INPUTS
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
@@ -49,21 +49,22 @@ def peer_of(about: str) -> Peer:
         return OriginalPeer()
     named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
     if named and ONLY_OURS in words:
-        return Peer(named[0], is_durable=DURABLE in words)
+        return Peer(named[0], is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
     unnamed = JOB_OPTIONS if HAS_JOBS in words else FIRST_OPTIONS
     return OlderPeer(named[0] if named else unnamed, words)
 
 
 def own_peer(*, is_durable: bool = False) -> Peer:
     """Return the peer for an actor of a group. It starts before any executor, and original ones may come."""
-    return OlderPeer(NAMES, [HAS_JOBS, DURABLE] if is_durable else [HAS_JOBS])
+    return OlderPeer(NAMES, [HAS_JOBS, GIVEN_VALUES, *([DURABLE] if is_durable else [])])
 
 
 class OlderPeer(Peer):
     """Our scheduler, of an earlier version or with original programs. `words` are those of its greeting."""
 
     def __init__(self, options: Collection[str], words: Collection[str]) -> None:
-        super().__init__(options, is_durable=DURABLE in words)
+        super().__init__(options, is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
+        self.takes_stored_arguments = False
         self.splits_code = self._has_only_ours = ONLY_OURS in words
         self._words = words
 
@@ -178,7 +179,7 @@ class OriginalPeer(Peer):
     splits_code = False
 
     def __init__(self) -> None:
-        super().__init__(ORIGINAL_OPTIONS)
+        super().__init__(ORIGINAL_OPTIONS, frees_files=False)
 
     def why_not(self, feature: Feature) -> str:
         return f"an original scheduler {_ORIGINAL_LACKS[feature]}"

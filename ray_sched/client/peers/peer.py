@@ -39,14 +39,19 @@ class Peer:
     Args:
         options: The names of the options that it knows.
         is_durable: It keeps jobs on disk.
+        frees_files: It says when the large arguments of a call are no longer needed.
     """
 
     channel_type: ClassVar[type[Channel]] = Channel
     splits_code = True
     """Whether all executors load a function from several parts, or from a call's header."""
 
-    def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
+    def __init__(
+        self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
+    ) -> None:
         self.is_durable = is_durable
+        self.frees_files = frees_files
+        self.takes_stored_arguments = frees_files
         self._options = options
 
     # --- refusing what it lacks ---

@@ -75,7 +75,9 @@ def why_not_again(call: Call) -> str:
         return "the store has not taken it"
     if call.marks or call.failures + header.fields.repetition >= header.retries:
         return "it has no `retries` left"
-    return "its large arguments were not kept" if header.fields.has_files else ""
+    if header.has_files and not header.fields.keeps_files:
+        return "its client has an earlier version of ray_sched, which does not keep large arguments"
+    return ""
 
 
 def _has_reader(call: Call) -> bool:

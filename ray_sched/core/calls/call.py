@@ -95,6 +95,8 @@ class Header:
         self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.is_step = fields.HasField("step")
+        self.has_files = fields.has_files and not self.is_step
+        """Whether its calls may hold large arguments. A step gets those of its DAG call."""
         self.is_continued = bool(fields.continuation.name)
         is_causal, writer = fields.consistency != cb.NORMAL, fields.client_id or "base"
         to = Destination(

@@ -12,6 +12,8 @@ ONCE: Final = "ray_sched/once/"
 SHARED_VALUES: Final = "ray_sched/shared/"
 """Prefix of the keys of `Client.share`. Then come the program, a number and a hash, with slashes between
 them. Removing a key that ends with a slash removes all below it. Any write renews a key's time to live."""
+GIVEN: Final = "ray_sched/given/"
+"""Prefix of the keys of large arguments."""
 RESULTS: Final = "ray_sched/results/"
 """Prefix of the keys at which the results of long calls are kept, by the call's id. The option `key` of a
 call leads to its result from here, too: there is `STORED` and the result's key."""

@@ -58,6 +58,7 @@ class ExecutorSession:
         self.lingering: list[Call] = []
         """Calls whose functions may run until the present process has ended."""
         self.origin, self.is_departing = "", False
+        self.reads_stored_arguments = True
         self.pid = self.oldest_report = 0
         """As in its latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
@@ -112,6 +113,7 @@ class Sessions:
             session, replaced = self._begin(address, status.session, now), session
         ignored = self._follow_numbers(session, status)
         session.received, session.oldest_report = status.last_run, status.oldest_report
+        session.reads_stored_arguments = status.reads_stored_arguments
         session.reported_at = session.alive_at = now
         return SessionNews(session, replaced, ignored)
 

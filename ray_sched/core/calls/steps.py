@@ -101,7 +101,7 @@ class DagRun:
         done = self._results if self.call.failures >= self.call.header.retries else ()
         to_run = (name for position, name in enumerate(self.plan.names) if position not in done)
         given = (self._given[name] for name in to_run if name in self._given)
-        return any(value.shared for arguments in given for value in arguments.values)
+        return any(value.shared and not value.blob.key for arguments in given for value in arguments.values)
 
     def ready(self, after: Call | None) -> Iterator[tuple[str, int]]:
         """Yield the ids and positions of the steps that can begin: after this step, or at first."""

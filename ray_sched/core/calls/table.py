@@ -99,6 +99,8 @@ class CallTable:
         executor does not keep them."""
         self.changed: dict[Call, None] = {}
         """For the ledger, which empties it: the calls with `is_kept` that were added or have changed."""
+        self.with_files: dict[Call, None] = {}
+        """For `GivenValues`, which empties it: the calls with large arguments that have got or lost them."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
@@ -116,6 +118,8 @@ class CallTable:
         self.records.append((ADD, ids, now, header.raw, arguments))
         if header.is_kept and self._has_ledger:
             self.changed.update(dict.fromkeys(calls))
+        if header.has_files:
+            self.with_files.update(dict.fromkeys(calls))
         return calls
 
     def load_paused(self, call: Call, failures: int, state: Paused, now: float) -> None:
@@ -134,6 +138,7 @@ class CallTable:
     def _load(self, call: Call) -> None:
         self.calls[call.id] = call
         self.held.update(call)
+        self._note_files(call)
         self.records.append((RESTORE, [call.id], 0.0, call.header.raw, [records.fields_of(call)]))
 
     def drop(self, id: str) -> None:
@@ -211,6 +216,7 @@ class CallTable:
                 call.result, call.notes = result, None
                 if not _needs_arguments(call, event):
                     call.arguments = b""
+                    self._note_files(call)
         if event == END and calls and not calls[0].header.is_step:
             self.ended += len(calls)
             self.latest_ended.extend(calls)
@@ -218,6 +224,8 @@ class CallTable:
     def _remove(self, calls: Sequence[Call], event: str, state: State) -> None:
         for call in calls:
             del self.calls[call.id]
+            if call.arguments:
+                self._note_files(call)
             call.state, call.result, call.arguments = state, NO_RESULT, b""
             if call.marks:
                 self.unread.pop(call, None)
@@ -234,9 +242,15 @@ class CallTable:
         if self._has_ledger and call.header.is_kept:
             self.changed[call] = None
 
+    def _note_files(self, call: Call) -> None:
+        if call.header.has_files:
+            self.with_files[call] = None
+
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
         """Give a call another header and other arguments."""
+        self._note_files(call)
         call.header, call.arguments = header, arguments
+        self._note_files(call)
         self.records.append((REWRITE, [call.id], now, header.raw, arguments))
         self._note_change(call)
 
@@ -270,6 +284,7 @@ class CallTable:
                 self._repeat_other(record)
             self.records.clear()
             self.tallies.clear()  # the earlier process has counted them
+        self.with_files.clear()  # `Restoring` goes through the calls that are left
 
     def _repeat_transition(self, record: Record) -> None:
         event, ids, at, detail, values = record

@@ -214,6 +214,10 @@ class Ledger:
         }
         self._written, self.changes, self._dirty = self.changes, Commit(), {}
         self._written.rows = [*self._writing.values()]
+        self.owner.given.follow_table(now)
+        for call, row in self._writing.items():
+            for key in self.owner.given.keys_of(call):
+                self._written.given[key, row.id] = bool(row.arguments)
         self.number += 1
         return self._written
 
@@ -334,6 +338,7 @@ class Ledger:
         if call in self._held:
             self._held.remove(call)
             self.owner.holds.release([call], Holder.ROW, now)
+            self.owner.given.follow(call, now)
 
     def _forget(self, call: Call, now: float) -> None:
         """Take an ended call out of the table, whoever holds it: another one may get its id."""

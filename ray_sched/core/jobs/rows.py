@@ -78,6 +78,8 @@ class Commit:
     """By name; None for one that is removed."""
     uses: dict[tuple[str, str], float] = field(default_factory=dict)
     """When a program has said that it needs a key of the store, by key and program."""
+    given: dict[tuple[str, str], bool] = field(default_factory=dict)
+    """Whether each of the `rows` still needs a large argument in the store, by the key and the row's id."""
     limits: dict[str, LimitSettings] = field(default_factory=dict)
     starts: list[Start] = field(default_factory=list)
     history: list[MinuteRow] = field(default_factory=list)

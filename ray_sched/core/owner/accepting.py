@@ -19,6 +19,7 @@ from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.given import GivenValues, given_in
 from ray_sched.core.owner.mode import STOPS, GroupMode
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.original_executors import SharedArgumentError
@@ -104,6 +105,7 @@ class Accepting:
         dispatcher: Dispatcher,
         attempts: Attempts,
         admission: Admission,
+        given: GivenValues,
     ) -> None:
         self._limits = QueueLimits(config, dispatcher, inputs, rules)
         self._mode = mode
@@ -119,6 +121,7 @@ class Accepting:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._admission = admission
+        self._given = given
 
     def submit(
         self,
@@ -168,6 +171,7 @@ class Accepting:
             ids, arguments = ids[:fitting], arguments[:fitting]
         if ids:
             calls = self._table.add(header, ids, arguments, now, turn)
+            self._given.follow_table(now)
             if header.key:
                 self._keys.add(calls[0], now)
             refusals += self._admit(header, calls, now)
@@ -182,6 +186,7 @@ class Accepting:
         if not self._fitting(header, [arguments], now, is_held=is_held):
             raise self._why_full(header)
         [call] = self._table.add(header, [id], [arguments], now, turn)
+        self._given.follow_table(now)
         self._table.set_inputs([call], [inputs], now)
         if header.key:
             self._keys.add(call, now)
@@ -241,6 +246,8 @@ class Accepting:
             return False
         if header.is_job and not holder.header.is_job and not holder.is_over:
             self._make_job(holder, header, arguments, now)
+        if header.has_files:
+            self._given.free_unless_held(header, arguments, holder, now)
         if header.reply_to:
             self._results.watch(holder, (header.caller, header.reply_to), id, now)
         return True
@@ -255,7 +262,7 @@ class Accepting:
         fields.options.detached = True
         if fields.has_files and not (fields.hashes or job.fields.hashes):
             fields.name, fields.function = job.name, job.fields.function
-            _drop_files(fields)
+            _drop_files(fields, has_stored=job.has_files)
         else:
             arguments = call.arguments
         self._admission.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
@@ -280,7 +287,7 @@ class Accepting:
         try:
             self._dispatcher.place(calls, now, is_new=True)
         except SharedArgumentError:
-            self._attempts.ask_for_arguments(calls[0], now)
+            self._attempts.ask_for_arguments(calls[0], now, into_message=True)
         except RaySchedError as error:
             self._table.transition(calls, END, now, Ended(pb.Outcome.NOT_RUN, str(error)))
             self._table.transition(calls, FORGET, now, GONE)
@@ -290,18 +297,22 @@ class Accepting:
 
     # --- further parts of accepted calls ---
 
-    def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
-        """Give an open call arguments that need no files. Raises BadMessageError."""
+    def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
+        """As `CallOwner.replace_arguments`."""
         call = self._table.calls.get(id)
-        if call is None or not call.header.fields.has_files or not call.arguments:
+        if call is None or not call.header.has_files or not call.arguments:
+            self._given.free_unless_held(header, arguments, call, now)
             return
-        if any(value.shared for each in call.header.parse_arguments(arguments) for value in each.values):
+        call.header.parse_arguments(arguments)
+        given = given_in(call.header, arguments)
+        if given is not None and given.in_program:
             raise BadMessageError("arguments in files cannot replace others")
         fields = pb.CallHeader.FromString(call.header.raw)
-        _drop_files(fields)
+        _drop_files(fields, has_stored=given is not None)
         if call.queue is not None:
             self._dispatcher.waiting.bytes += len(arguments) - len(call.arguments)
         self._table.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
+        self._given.follow_table(now)
         if (run := self._dag_runs.of_call(call)) is not None:
             run.read_arguments()
         for each in self._dag_runs.steps_of(call) or [call]:
@@ -324,5 +335,5 @@ class Accepting:
         self._admission.place(call, now, again=False, has_begun=True)
 
 
-def _drop_files(fields: pb.CallHeader) -> None:
-    fields.has_files, fields.has_replaced_files, fields.origin = False, True, ""
+def _drop_files(fields: pb.CallHeader, *, has_stored: bool) -> None:
+    fields.has_files, fields.has_replaced_files, fields.origin = has_stored, True, ""

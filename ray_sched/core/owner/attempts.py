@@ -43,6 +43,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToPlace
 from ray_sched.core.owner.option_checks import is_delay
@@ -64,7 +65,8 @@ NO_EXECUTOR_PAUSE_S: Final = 5.0
 ARGUMENTS_S: Final = 600.0
 """Time that a client has to send arguments again. It may be busy, or have ended."""
 IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
-NOT_SHARED: Final = "has arguments in shared memory that its executor cannot read"
+NOT_SHARED: Final = "has large arguments that its executor cannot read"
+PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 
 
 def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
@@ -112,6 +114,7 @@ class Attempts:
         mode: GroupMode,
         table: CallTable,
         results: Results,
+        given: GivenValues,
         inputs: Inputs,
         pauses: Pauses,
         dag_runs: DagRuns,
@@ -122,6 +125,7 @@ class Attempts:
         self._mode = mode
         self._table = table
         self._results = results
+        self._given = given
         self._inputs = inputs
         self._pauses = pauses
         self._dag_runs = dag_runs
@@ -233,22 +237,23 @@ class Attempts:
         mode = self._mode
         may_wait = call.header.options.detached and mode.is_durable and not mode.is_draining
         if isinstance(error, SharedArgumentError):
-            self.ask_for_arguments(call, now)
+            self.ask_for_arguments(call, now, into_message=True)
         elif type(error) is NoResourcesError and may_wait:
             self._pauses.pause(call, now + NO_EXECUTOR_PAUSE_S, now)
         else:
             self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
-    def ask_for_arguments(self, call: Call, now: float) -> None:
-        """A call's executor cannot read the files with its arguments."""
+    def ask_for_arguments(self, call: Call, now: float, *, into_message: bool = False) -> None:
+        """A call's executor cannot read its large arguments where they are."""
         whole = self._dag_runs.whole(call)
-        header = whole.header
-        if isinstance(call.state, Sent) and header.fields.has_replaced_files:  # it was sent before they came
+        caller = whole.header.caller
+        if isinstance(call.state, Sent) and self._given.may_be_readable(whole, call, now):
             self.give_back(call, now)
-        elif header.caller and not whole.has_ended:
+        elif self._results.callers.has_departed(caller):
+            self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
+        elif caller and not whole.has_ended:
             self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
-            recipient = header.caller, header.reply_to
-            self._results.callers.answer(recipient, [whole.id], [answer_forms.RESEND], now)
+            self._given.ask_to_move(whole, now, into_message=into_message)
         else:  # a client of 0.2 makes a new call
             answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
             self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)

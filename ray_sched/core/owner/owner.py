@@ -27,6 +27,7 @@ from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
 from ray_sched.core.owner.pauses import Pauses
@@ -76,6 +77,7 @@ class CallOwner:
         self.blobs = blobs = Blobs(config, table, effects)
         self.holds = holds = Holds(table, blobs)
         self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
+        self.given = given = GivenValues(table, results.callers, effects)
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
         self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
         self.pauses = pauses = Pauses(table, shelved_s)
@@ -86,7 +88,7 @@ class CallOwner:
         )  # fmt: skip
         plans, waiting = dispatcher.plans, dispatcher.waiting
         self.attempts = attempts = Attempts(
-            mode, table, results, inputs, pauses, dag_runs, plans, notices, rng
+            mode, table, results, given, inputs, pauses, dag_runs, plans, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts
@@ -97,7 +99,7 @@ class CallOwner:
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
         self._accepting = Accepting(
             config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
-            attempts, admission,
+            attempts, admission, given,
         )  # fmt: skip
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts
@@ -105,7 +107,7 @@ class CallOwner:
         self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
         self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
         self._restoring = Restoring(
-            table, sessions, handed_over, results, blobs, inputs, pauses, dag_runs, admission
+            table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
         self.counts = self._reports.counts
 
@@ -169,9 +171,12 @@ class CallOwner:
             by_id = dict(zip(ids, arguments, strict=True))
             ids, arguments = [id for id, _ in refusals], [by_id[id] for id, _ in refusals]
 
-    def replace_arguments(self, id: str, arguments: bytes, now: float) -> None:
-        """Give an open call arguments that need no files. Raises BadMessageError."""
-        self._accepting.replace_arguments(id, arguments, now)
+    def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
+        """Give a call arguments that need no files of its program. Raises BadMessageError.
+
+        If the call has no use for them, they are read by this `header`, and freed.
+        """
+        self._accepting.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:

@@ -27,6 +27,7 @@ from ray_sched.core.calls.steps import has_blob_for_next, position_of
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.wire import answer_forms
@@ -41,6 +42,7 @@ class Restoring:
         handed_over: HandedOverCalls,
         results: Results,
         blobs: Blobs,
+        given: GivenValues,
         inputs: Inputs,
         pauses: Pauses,
         dag_runs: DagRuns,
@@ -51,6 +53,7 @@ class Restoring:
         self._handed_over = handed_over
         self._results = results
         self._blobs = blobs
+        self._given = given
         self._inputs = inputs
         self._pauses = pauses
         self._dag_runs = dag_runs
@@ -103,6 +106,7 @@ class Restoring:
     def _inputs_and_blobs(self, calls: list[Call], now: float) -> Work[None]:
         known = self._table.calls
         for call in calls:
+            self._given.follow(call, now)
             if not call.has_ended:
                 if call.inputs and call.id in known:
                     self._inputs.take(call)

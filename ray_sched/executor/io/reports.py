@@ -310,6 +310,7 @@ class Reports:
                 origin=self.origin,
                 is_departing=self.is_departing,
                 is_ending=self.is_ending,
+                reads_stored_arguments=True,
             ).SerializeToString()
         load = internal.ThreadStatus()
         self._load.fill(load, self.open_runs, now := time.monotonic())

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.owner.attempts import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.errors import BadMessageError, QueueFullError
@@ -174,8 +175,8 @@ def test_a_client_is_asked_for_arguments_that_an_executor_cannot_read(group: Gro
     assert group.end(*group.submit(header(has_files=True), "1", given=IN_FILE), pb.Outcome.NOT_SHARED) == []
     assert group.answers == {"1": [answer_forms.RESEND]}
     with pytest.raises(BadMessageError):
-        group.owner.replace_arguments("1", IN_FILE, group.now)
-    group.owner.replace_arguments("1", arguments(5).SerializeToString(), group.now)
+        group.owner.replace_arguments(header(), "1", IN_FILE, group.now)
+    group.owner.replace_arguments(header(), "1", arguments(5).SerializeToString(), group.now)
     assert given(*group.flush()) == [5]
 
 
@@ -189,9 +190,44 @@ def test_a_call_fails_if_its_arguments_do_not_come(group: Group) -> None:
 
 def test_a_run_that_was_sent_before_its_arguments_were_replaced_gets_the_new_ones(group: Group) -> None:
     (run,) = group.submit(header(has_files=True), "1", given=IN_FILE)
-    group.owner.replace_arguments("1", arguments(5).SerializeToString(), group.now)
+    group.owner.replace_arguments(header(), "1", arguments(5).SerializeToString(), group.now)
     assert given(*group.end(run, pb.Outcome.NOT_SHARED)) == [5]
     assert not group.answers
+
+
+def stored(key: str) -> bytes:
+    value = cb.Value(shared="file", blob=cb.BlobRef(key=key))
+    return cb.Arguments(values=[value]).SerializeToString()
+
+
+def test_arguments_go_to_the_store_and_then_into_the_message(group: Group) -> None:
+    fields = header(has_files=True, keeps_files=True)
+    group.end(*group.submit(fields, "1", given=IN_FILE), pb.Outcome.NOT_SHARED)
+    group.owner.replace_arguments(fields, "1", stored(GIVEN + "1"), group.now)
+    again = group.end(*group.flush(), pb.Outcome.NOT_SHARED)  # it may have been sent before they came
+    assert group.end(*again, pb.Outcome.NOT_SHARED) == []
+    assert group.answers == {"1": [answer_forms.KEEP, answer_forms.RESEND]}
+    assert not group.effects.removals
+    group.owner.replace_arguments(fields, "1", arguments(5).SerializeToString(), group.now)
+    assert given(*group.flush()) == [5] and group.effects.removals == [GIVEN + "1"]
+
+
+def test_stored_arguments_that_no_call_takes_are_freed(group: Group) -> None:
+    fields = header(has_files=True, keeps_files=True, key="k")
+    group.submit(fields, "first", given=stored(GIVEN + "first"))
+    group.submit(fields, "joins", given=stored(GIVEN + "joins"))
+    group.owner.replace_arguments(fields, "unknown", stored(GIVEN + "unknown"), group.now)
+    group.owner.replace_arguments(fields, "unknown", stored("a key of the user"), group.now)
+    group.flush()
+    assert group.effects.removals == [GIVEN + "joins", GIVEN + "unknown"]
+
+
+def test_a_call_does_not_wait_for_the_arguments_of_a_closed_client(group: Group) -> None:
+    fields = header(has_files=True, key="k")
+    (run,) = group.submit(fields, "1", given=IN_FILE)
+    group.owner.results.depart(fields.caller, group.now)
+    group.end(run, pb.Outcome.NOT_SHARED)
+    assert "its client was closed" in group.owner.table.latest_ended[-1].state.error
 
 
 # --- continuations ---

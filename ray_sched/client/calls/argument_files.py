@@ -1,7 +1,7 @@
-"""How the large arguments of a client's calls travel: in files of shared memory, or in messages.
+"""The files of a program's large arguments, and the server from which other machines fetch them.
 
-Executors on other machines fetch the files from this program. They first ask for the hash of a `sample`, and
-then for that of the `whole` file: their machine may have got the same bytes for another call.
+Executors first ask for the hash of a `sample`, and then for that of the `whole` file: their machine may have
+got the same bytes for another call.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ray_sched.client.options import Options
 MAX_SAMPLES: Final = 16
 
 
-class LargeValues:
+class ArgumentFiles:
     def __init__(self, is_near: bool, ip: str) -> None:
         """`is_near`: the scheduler is on this machine. Executors can connect to `ip`, unless it is empty."""
         self._is_near = is_near
@@ -58,11 +58,11 @@ class LargeValues:
         ]
         return " ".join([sample, *gone])
 
-    def use_messages(self) -> None:
+    def stop_using(self) -> None:
         self.in_files, self.origin = False, ""
 
     def close(self) -> None:
-        self.use_messages()
+        self.stop_using()
         if self._server is not None:
             self._server.close()
 

@@ -1,0 +1,217 @@
+"""A program's part in the table of large arguments (`core/owner/given.py`): it moves and frees them.
+
+| place | when |
+| --- | --- |
+| files of the program | executors can read them, and the call does not have to outlive the program |
+| the store | otherwise; when the scheduler says so; at `close` |
+| the message | they are not very large, the store does not take them, or this thread must not wait for it |
+
+`OpenCall.arguments` stay as they were made. Only what is sent names the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
+from ray_sched.blobs import shared_files
+from ray_sched.client.calls.argument_files import ArgumentFiles
+from ray_sched.client.calls.arguments import Given, arguments_in, without_files
+from ray_sched.client.calls.open_call import OpenCall, SentArguments
+from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
+from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.connection import Connection, OnReply
+from ray_sched.config import SchedulerConfig
+from ray_sched.core.calls.blobs import STORED_S
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.destination import GIVEN
+from ray_sched.errors import KvsError, RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
+
+STORED_BYTES: Final = 1 << 20
+"""A smaller argument that has no file stays in the message: the store would cost each call a round trip."""
+
+
+class LargeArguments:
+    """Thread-safe."""
+
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, peer: Peer, channel: Channel, files: ArgumentFiles
+    ) -> None:
+        self.held: dict[str, SentArguments] = {}
+        """By the ids of calls that have ended, and that run again if their large results are lost."""
+        self._connection = connection
+        self._kvs = kvs
+        self._peer = peer
+        self._channel = channel
+        self._files = files
+        self._is_leaving = False
+        self._numbers = itertools.count()
+        self._moving = threading.RLock()
+        self._thread = ThreadPoolExecutor(1, "arguments")
+
+    # --- moving ---
+
+    def prepare(self, call: OpenCall) -> None:
+        """Choose the place for the arguments of a call that is sent next."""
+        if not call.has_files and len(call.arguments) < STORED_BYTES:
+            call.large = None
+            return
+        # If it is sent again, the scheduler may have the earlier message, and ignore this one.
+        may_be_in_use = call.large is not None and call.large.needs_program and not self._is_leaving
+        call.large = large = SentArguments(call)
+        if call.has_files and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
+            return
+        # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
+        may_store = self._peer.is_durable or not call.options.detached
+        with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
+            self._move(large, to_store=may_store and self._may_wait())
+        large.needs_program = large.is_in_files
+        if large.keys:
+            call.change_header(has_files=True)
+
+    def leave(self, calls: list[OpenCall]) -> list[SentArguments]:
+        """Use no further files, and return the arguments that have to move before the program ends.
+
+        These are those of the open `calls`. If one has inputs, calls that have ended may have to run again.
+        """
+        self._is_leaving = True
+        self._files.stop_using()
+        needed = [call.large for call in calls if call.large is not None]
+        if any(call.inputs for call in calls):
+            needed += self.held.copy().values()
+        return [large for large in needed if large.needs_program]
+
+    def replace(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
+        """Give the scheduler arguments that need nothing of this program. Raises RaySchedError, OSError."""
+        self._files.stop_using()
+        with self._moving:
+            if large.is_in_files or not to_store:
+                self._move(large, to_store=to_store and self._may_wait())
+            self._channel.batches.replace_arguments(large, on_refused)
+            large.needs_program = False
+
+    def replace_soon(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
+        """As `replace`, for the thread that receives. `on_refused` gets errors, too."""
+
+        def replace() -> None:
+            try:
+                self.replace(large, on_refused, to_store=to_store)
+            except Exception as error:
+                on_refused(RaySchedError(f"the arguments of {large.what} cannot be sent again: {error}"))
+
+        self._in_thread(replace)
+
+    def _in_thread(self, function: Callable[[], None]) -> None:
+        try:
+            self._thread.submit(function)
+        except RuntimeError:  # the program ends, and `Leaving` moves what is left
+            self._connection.call_later(0.0, partial(self._unless_moving, function))
+
+    def _unless_moving(self, function: Callable[[], None]) -> None:
+        """The thread that has the lock may be waiting for a reply, which only this one can receive."""
+        if not self._moving.acquire(blocking=False):
+            self._connection.call_later(0.05, partial(self._unless_moving, function))
+            return
+        try:
+            function()
+        finally:
+            self._moving.release()
+
+    def _may_wait(self) -> bool:
+        is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
+        return not is_callback and asyncio._get_running_loop() is None
+
+    def _move(self, large: SentArguments, *, to_store: bool) -> None:
+        if to_store and self._peer.takes_stored_arguments:
+            try:
+                large.message, large.is_in_files = self._stored(large), False
+                return
+            except RaySchedError:
+                self._remove(large)
+        large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
+        large.is_in_files, large.keys = False, []
+
+    def _stored(self, large: SentArguments) -> bytes:
+        """Write the large values to the store, and return arguments that name them. Raises RaySchedError."""
+        given: Given = (cb.DagCall if header_of(large.header).is_dag else cb.Arguments).FromString(large.own)
+        for arguments in arguments_in(given).values():
+            for place, value in enumerate(arguments.values):
+                if value.shared:
+                    self._put(large, value, bytes(shared_files.content_of(value.shared).whole))
+                elif len(body := value.joint or value.body) >= STORED_BYTES:
+                    self._put(large, value, shared_files.joined([memoryview(body)]))
+                    if value.joint:  # one pickle has them all
+                        value.type = cb.DEFAULT
+                    value.body = value.joint = b""
+                    for offset in value.joined:
+                        arguments.values[place + offset].body = b""
+        return given.SerializeToString()
+
+    def _put(self, large: SentArguments, value: cb.Value, content: bytes) -> None:
+        if len(content) > MAX_VALUE_BYTES:
+            raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
+        name = f"{large.id}-{next(self._numbers)}"
+        large.keys.append(GIVEN + name)
+        self._kvs.put_expiring(GIVEN + name, content, STORED_S)
+        value.shared, value.blob.key = value.shared or name, GIVEN + name
+
+    # --- freeing ---
+
+    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """Remove the stored arguments of a call, unless the scheduler may have accepted it."""
+        if call.large is not None and not isinstance(reply, RaySchedError):
+            self._remove(call.large)
+
+    def _remove(self, large: SentArguments) -> None:
+        while large.keys:
+            with contextlib.suppress(RaySchedError):  # then it expires
+                self._kvs.remove_future(large.keys.pop())
+
+    def hold(self, call: OpenCall) -> None:
+        """A call has ended with a large result. Keep its files until the scheduler frees them."""
+        large = call.large
+        if large is None or not (call.options.retries and self._peer.frees_files):
+            return
+        if large.needs_program and not large.is_freed:
+            self.held[large.id] = large
+
+    def free(self, id: str, call: OpenCall | None) -> None:
+        """The scheduler has no further use for the files of a call, which may still be open here."""
+        self.held.pop(id, None)
+        if call is not None and call.large is not None:
+            call.large.is_freed = True
+
+    def check_held(self) -> None:
+        """Answers may have been lost: free the files of the calls that the scheduler no longer has."""
+        ids = [*self.held]
+        for start in range(0, len(ids), MAX_NAMES):
+            some = ids[start : start + MAX_NAMES]
+            with contextlib.suppress(RaySchedError):
+                self._channel.look_up(some, partial(self._on_looked_up, some))
+
+    def _on_looked_up(self, ids: list[str], reply: list[bytes] | RaySchedError) -> None:
+        if isinstance(reply, RaySchedError) or any(reply[1:]):
+            self._connection.call_later(1.0, self.check_held)
+            return
+        for id in {*ids}.difference(parse(pb.CallStates, reply[0]).states):
+            self.held.pop(id, None)
+
+    def close(self) -> None:
+        self._thread.shutdown(wait=False)
+        self._files.close()
+        self.held.clear()
+
+
+def fits_in_message(large: SentArguments) -> bool:
+    return large.size < SchedulerConfig.max_message_bytes

@@ -1,0 +1,109 @@
+"""Where are the large arguments of calls, and who needs them?
+
+A large argument is a value that a program has *given*. The call's message only names it. Its place is a file
+of the program, or the store. Its holder is its call, for as long as that may run: also for a lost result.
+
+| event | the values |
+| --- | --- |
+| an executor cannot read the program's files | go to the store: the Ingress tells the program |
+| it cannot read them there either, or is an original one | go into the message, and leave this table |
+| the call has no use for them, and its row is final | are freed, in the program and in the store |
+
+The table follows from the arguments in the table of calls, so it needs no records in the journal. A job that
+is only a row holds its values through `uses`: the store does not remove them before the row has let go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+
+from ray_sched.core.calls.call import Call, Header, Holder
+from ray_sched.core.calls.callers import Callers
+from ray_sched.core.calls.destination import GIVEN
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.table import CallTable
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+
+
+@dataclass(slots=True)
+class Given:
+    """The large arguments of one call."""
+
+    keys: frozenset[str]
+    """Of those in the store."""
+    in_program: bool
+    """Whether some are only in files of the program."""
+    has_missed: set[str] = field(default_factory=set)
+    """The ids of the call or its steps that could not read them once."""
+
+
+def given_in(header: Header, arguments: bytes) -> Given | None:
+    """Return what arguments name. Their executor reports it if they are damaged."""
+    values: list[cb.Value] = []
+    with contextlib.suppress(BadMessageError):
+        values = [
+            value for each in header.parse_arguments(arguments) for value in each.values if value.shared
+        ]
+    keys = frozenset(value.blob.key for value in values if value.blob.key.startswith(GIVEN))
+    return Given(keys, not all(value.blob.key for value in values)) if values else None
+
+
+class GivenValues:
+    def __init__(self, table: CallTable, callers: Callers, effects: Effects) -> None:
+        self.of: dict[Call, Given] = {}
+        self._table = table
+        self._callers = callers
+        self._effects = effects
+
+    def follow_table(self, now: float) -> None:
+        """Take in the calls whose arguments have come, changed or gone."""
+        changed = self._table.with_files
+        while changed:
+            self.follow(changed.popitem()[0], now)
+
+    def follow(self, call: Call, now: float) -> None:
+        if not call.arguments and Holder.ROW in call.holders:  # after a crash, the row would run it again
+            return
+        before = self.of.pop(call, None)
+        present = given_in(call.header, call.arguments) if call.header.has_files else None
+        if present is not None:
+            self.of[call] = present
+        if before is None:
+            return
+        self._effects.removals += sorted(before.keys - (present.keys if present else frozenset()))
+        header = call.header
+        had_files = before.in_program or header.fields.has_replaced_files
+        may_be_held = had_files and header.retries and header.fields.keeps_files  # others end with their call
+        if present is None and may_be_held:
+            self._callers.answer((header.caller, header.reply_to), [call.id], [answer_forms.FREE], now)
+
+    def free_unless_held(self, header: Header, arguments: bytes, call: Call | None, now: float) -> None:
+        """Free the values that a program has given for a `call` which has not taken them."""
+        self.follow_table(now)
+        if (offered := given_in(header, arguments)) is not None:
+            self._effects.removals += sorted(offered.keys - self.keys_of(call))
+
+    def keys_of(self, call: Call | None) -> frozenset[str]:
+        return self.of[call].keys if call is not None and call in self.of else frozenset()
+
+    def may_be_readable(self, whole: Call, call: Call, now: float) -> bool:
+        """An executor could not read the arguments of a call, or of a step of `whole`. Return whether they
+        may have moved since the run was sent."""
+        self.follow_table(now)
+        if (given := self.of.get(whole)) is None:
+            return whole.header.fields.has_replaced_files
+        if given.in_program or call.id in given.has_missed:
+            return False
+        given.has_missed.add(call.id)
+        return True
+
+    def ask_to_move(self, call: Call, now: float, *, into_message: bool) -> None:
+        """Tell a call's program to put the values into their next place."""
+        self.follow_table(now)
+        header, given = call.header, self.of.get(call)
+        to_store = header.fields.keeps_files and given is not None and given.in_program and not into_message
+        order = answer_forms.KEEP if to_store else answer_forms.RESEND
+        self._callers.answer((header.caller, header.reply_to), [call.id], [order], now)
