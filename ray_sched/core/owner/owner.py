@@ -202,6 +202,10 @@ class CallOwner:
         """Take in a status of one of our executors, after `ExecutorTable` has."""
         self._reports.on_status(address, status, now)
         self._pass_on(now)
+        if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
+            sessions = self.sessions.by_address.values()
+            self.blobs.on_listed(address[0], status.blobs, status.kept, sessions, now)
+            self._pass_on(now)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
         """An executor of the original protocol has ended a DAG that has a continuation.

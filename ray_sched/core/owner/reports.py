@@ -68,9 +68,6 @@ class RunReports:
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
-        if status.blobs or status.kept:
-            sessions = self._sessions.by_address.values()
-            self._blobs.on_listed(address[0], status.blobs, status.kept, sessions, now)
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self._sessions.send_heartbeat(session)
 

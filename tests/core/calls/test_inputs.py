@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.core.calls.blobs import BLOBS, blob_name
 from ray_sched.core.calls.call import Result
 from ray_sched.core.calls.inputs import BLOCKED, FREED, LOST, NOT_STORED
 from ray_sched.core.calls.states import QUEUED, SUCCEEDED, NeedsInputs
@@ -469,3 +469,13 @@ def test_a_call_that_waited_for_the_store_goes_on_after_a_restart(from_snapshot:
     group.make("a")
     group.miss(*group.needs("b", "a"), "a")
     assert ids(group.restart(from_snapshot=from_snapshot)) == ["b"]
+
+
+def test_a_status_may_have_both_the_end_of_a_step_and_its_large_result() -> None:
+    group = Pipelines()
+    [run] = group.needs("dag", name=DIAMOND)
+    name = group.names["dag"] = blob_name("ingress", run.owner.session, run.number)
+    ref = cb.BlobRef(name=name, size=1, machines=[group.nodes[0].status.address[0]])
+    group.nodes[0].outcomes.end(run, pb.Outcome(value=answer_forms.of_blob(ref)))
+    group.report(0, blobs=[name])
+    assert group.ordered(0, "remove") == []
