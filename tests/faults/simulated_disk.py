@@ -15,6 +15,7 @@ from typing import Any, Final
 from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.errors import KvsError
 from ray_sched.ingress.job_file import JobFile
+from ray_sched.kvs.history_table import CREATE_HISTORY
 from tests.faults.simulated_world import World
 
 FULL: Final = "the disk is full"
@@ -41,6 +42,8 @@ class JobsInMemory(JobFile):
         self._connection: Any = sqlite3.connect(
             ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
         )
+        for statement in CREATE_HISTORY:  # the store creates this table
+            self._connection.execute(statement)
 
     def _connect(self) -> Any:
         self._connections[2:] = []  # each process opens it again
