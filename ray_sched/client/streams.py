@@ -88,12 +88,16 @@ class Items:
             self._wake = lambda: None
         return self._pop()
 
-    def close(self, scope: pb.Cancellation.Scope = pb.Cancellation.STREAM) -> None:
-        """Cancel the call if it waits. With the default `scope`, stop the generator, too."""
+    def cancel_if_waiting(self) -> None:
+        """Ask the scheduler to end the call unless an executor has it. The future gets the outcome."""
+        self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.WAITING), CANCELLATION)
+
+    def close(self) -> None:
+        """Stop the generator."""
         if not self.future.has_ended():
             self._flush()
             self._abandon()
-            self._request(pb.Cancellation(ids=[self.future.id], scope=scope), CANCELLATION)
+            self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.STREAM), CANCELLATION)
 
     def _is_ready(self) -> bool:
         """Raises TimedOutError if the next item is lost."""

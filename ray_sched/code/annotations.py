@@ -6,16 +6,16 @@ function of a script travels without the variables that only its annotations nam
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import dataclasses
 import functools
 import inspect
-import re
 import sys
 import types
 import typing
 from collections import abc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code.served import Served
@@ -25,7 +25,6 @@ UNIONS: Final = (typing.Union, types.UnionType)
 _OF_GENERATORS: Final = (
     abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator,
 )  # fmt: skip
-_NAME: Final = re.compile(r"(?<![\w.])[^\W\d]\w*")
 
 
 class _Written(NamedTuple):
@@ -137,7 +136,7 @@ def _variables_of(function: Any) -> dict[str, Any]:
 def names_in(function: Any) -> dict[str, Any]:
     """Return the variables that strings name in the annotations of a function, and in those of the classes
     there that executors cannot import."""
-    written, found, seen = _written(function).function, dict[str, Any](), dict[int, Any]()
+    written, found, seen = _written(function).function, dict[str, Any](), dict[int | str, Any]()
     try:
         signature = inspect.signature(written)
     except Exception:
@@ -145,19 +144,29 @@ def names_in(function: Any) -> dict[str, Any]:
     variables = _variables_of(written)
     left = [signature.return_annotation, *(each.annotation for each in signature.parameters.values())]
     while left:
-        if id(annotation := left.pop()) in seen:
-            continue
-        seen[id(annotation)] = annotation
-        if isinstance(text := getattr(annotation, "__forward_arg__", annotation), str):
-            named = {name: variables[name] for name in _NAME.findall(text) if name in variables}
-            found |= named
-            left += named.values()
-        elif arguments := typing.get_args(annotation):
-            left += arguments
-        elif _is_sent_with_fields(annotation):
-            variables = {**getattr(sys.modules.get(annotation.__module__), "__dict__", {}), **variables}
-            left += [each for base in annotation.__mro__ for each in inspect.get_annotations(base).values()]
+        annotation = left.pop()
+        if (key := annotation if isinstance(annotation, str) else id(annotation)) not in seen:
+            seen[key] = annotation
+            with contextlib.suppress(Exception):  # as in `_evaluated`
+                left += _parts_of(annotation, variables, found)
     return found
+
+
+def _parts_of(annotation: Any, variables: dict[str, Any], found: dict[str, Any]) -> Sequence[Any]:
+    """Return the annotations within one. Add the variables that it names to `found`."""
+    if isinstance(text := getattr(annotation, "__forward_arg__", annotation), str):
+        names = {node.id for node in ast.walk(ast.parse(text, mode="eval")) if isinstance(node, ast.Name)}
+        evaluated = eval(text, variables)
+        found |= {name: variables[name] for name in names if name in variables}
+        return [evaluated]
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin in (typing.Literal, typing.Annotated):  # their strings are values
+        return arguments[:1] if origin is typing.Annotated else []
+    if origin is not None or not _is_sent_with_fields(annotation):
+        return [origin, *arguments]
+    for name, value in getattr(sys.modules.get(annotation.__module__), "__dict__", {}).items():
+        variables.setdefault(name, value)
+    return [each for base in annotation.__mro__ for each in inspect.get_annotations(base).values()]
 
 
 def _is_sent_with_fields(cls: Any) -> bool:

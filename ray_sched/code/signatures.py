@@ -47,7 +47,8 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
         _add_schemas(described, types, names)
     elif any(map(is_known, types)):
         writer = OutlineWriter(names)
-        described["outlines"] = {"types": [*map(writer.outline, types)], "classes": writer.classes}
+        with contextlib.suppress(Exception):  # no annotation keeps a function from being registered
+            described["outlines"] = {"types": [*map(writer.outline, types)], "classes": writer.classes}
     return json.dumps({**described, "is_class": True} if isinstance(function, tuple) else described)
 
 

@@ -129,8 +129,6 @@ class OutlineReader:
         return {"none": None, "more": ...}.get(sort, Any)
 
     def _add_fields(self, cls: Any, fields: Mapping[str, Any]) -> None:
-        # `dataclass` writes the names of fields into source code.
-        fields = {name: each for name, each in fields.items() if name.isidentifier()}
         cls.__annotations__ = {name: self.type_of(each["type"]) for name, each in fields.items()}
         for name, each in fields.items():
             if "default" in each:

@@ -13,6 +13,7 @@ import io
 import json
 import pickle
 import pickletools
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched import pickling
@@ -172,7 +173,9 @@ def json_of(obj: Any) -> str:
     """Return an object as JSON. Raises TypeError unless pydantic or `plain_of` knows all of its parts."""
     try:
         return _ENCODER.encode(obj)
-    except TypeError:  # the keys of a dictionary may be dates, for example
+    except TypeError as error:
+        if not str(error).startswith("keys must be"):  # pydantic knows further ones, such as dates
+            raise
         return _ENCODER.encode(_by_pydantic(obj))
 
 
@@ -185,7 +188,7 @@ def plain_of(obj: Any) -> Any:
 
 
 def _encodable(obj: Any) -> Any:
-    if hasattr(obj, "tolist"):
+    if hasattr(obj, "tolist") or isinstance(obj, Iterator):  # pydantic would read an endless one
         return plain_of(obj)
     if isinstance(obj, (set, frozenset)):
         with contextlib.suppress(TypeError):

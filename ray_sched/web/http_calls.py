@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response, StreamingResponse
@@ -41,7 +40,6 @@ from ray_sched.web import tokens
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.calls_pb2 import Cancellation
 from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.curve import Keys
 
@@ -49,6 +47,8 @@ _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
 _WATCH_AFTER_S: Final = 0.02
 """Calls that end within this time need no task that watches their connection."""
+_CANCEL_AGAIN_S: Final = 0.5
+"""A call that an executor has may wait again: it is returned, or has a further attempt."""
 
 _CONTENT_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -239,10 +239,8 @@ class HttpCalls:
             return response_of(await _in_thread(_value_of, future), future.what)
         items = self._calls.new_items()
         future = self._send(call, options, items=items)
-        # The scope for streams would end a DAG between two of its functions.
-        scope = Cancellation.WAITING if isinstance(call, cb.DagCall) else Cancellation.STREAM
         try:
-            with _OnLeaving(receive, partial(items.close, scope)):
+            with _OnLeaving(receive, items.cancel_if_waiting):
                 taken = items.take_async()
                 first = await (taken if timeout_s is None else asyncio.wait_for(taken, timeout_s))
             if first is None:
@@ -332,7 +330,7 @@ class HttpCalls:
 
 
 class _OnLeaving:
-    """Within its block, this calls `on_left` when the client closes its connection."""
+    """Within its block, this calls `on_left` again and again once the client has closed its connection."""
 
     def __init__(self, receive: Receive, on_left: Callable[[], None]) -> None:
         self._receive = receive
@@ -351,7 +349,9 @@ class _OnLeaving:
     async def _watch(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
             pass
-        self._on_left()
+        while True:
+            self._on_left()
+            await asyncio.sleep(_CANCEL_AGAIN_S)
 
 
 async def _in_thread(function: Callable[..., T], *args: Any) -> T:

@@ -140,11 +140,11 @@ class RunningGroup:
         [process] = self.processes(title)
         process.kill()
 
-    def http(self, path: str, body: Any = None) -> Any:
+    def http(self, path: str, body: Any = None, token: str = TOKEN) -> Any:
         request = urllib.request.Request(
             self._url + path,
             None if body is None else json.dumps(body).encode(),
-            {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"},
+            {"Authorization": f"Bearer {token}", "Content-Type": "application/json"},
         )
         with urllib.request.urlopen(request, timeout=PATIENCE_S) as response:
             return json.load(response)

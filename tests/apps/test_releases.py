@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from urllib.error import HTTPError
 
 import psutil
 import pytest
@@ -32,6 +33,10 @@ leaked = []
 @ray_sched.function
 def version(*ignored):
     return os.environ["VERSION"]
+
+@ray_sched.function
+def double(x: "int") -> int:
+    return x * 2
 
 @ray_sched.function
 def job(name):
@@ -253,11 +258,23 @@ def test_ten_deployments_a_rollback_and_kills_under_load_lose_nothing(
     assert resident_bytes() < 1.15 * bytes_before
 
 
-def test_an_app_comes_back_after_up(project: Project, client: Client, group: RunningGroup) -> None:
+def test_an_app_and_its_token_come_back_after_up(
+    project: Project, client: Client, group: RunningGroup
+) -> None:
     number = deploy(client, 1, executors=(1, 1)).number
+    client.function(abs, name="work.stranger")
+    token = project.command("token", "new", "caller", "--allow", "work").splitlines()[0]
+    job = group.http("/functions/work.double?wait=false", ["21"], token)["id"]
+    eventually(lambda: group.http(f"/calls/{job}", token=token).get("result") == 42)
     group.down()
     (project.folder / "work.py").unlink()
     group.up()
     with ray_sched.connect(group.host) as again:
         assert again.function("work.version").enqueue().result() == "1"
         assert [each.number for each in again.apps() if each.state == "serving"] == [number]
+        assert group.http("/functions/work.double", ["4"], token) == 8
+        assert group.http(f"/calls/{job}", token=token)["result"] == 42
+        with pytest.raises(HTTPError, match="403") as refused:
+            group.http("/functions/work.stranger", [1], token)
+        refused.value.close()
+        again.remove("work.stranger")

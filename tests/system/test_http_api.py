@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import pickle
@@ -139,20 +140,39 @@ def test_a_function_chooses_its_status(http: httpx.Client, client: Client) -> No
     assert isinstance(error, ray_sched.HttpError) and (error.status, error.detail) == (404, "no such order")
 
 
+def request(function: str, path: Path, header: str = "") -> bytes:
+    body = json.dumps([str(path)])
+    return (
+        f"POST /functions/{function} HTTP/1.1\r\nHost: {CONFIG.host}\r\nContent-Length: {len(body)}\r\n"
+        f"Authorization: Bearer {CONFIG.web.token}\r\n{header}\r\n{body}"
+    ).encode()
+
+
+def test_a_call_that_runs_goes_on_if_its_client_leaves(
+    http: httpx.Client, client: Client, tmp_path: Path
+) -> None:
+    async def patient(folder: Path) -> None:
+        (folder / "began").touch()
+        while not (folder / "open").exists():
+            await asyncio.sleep(0.02)
+
+    client.function(patient, name="patient")
+    with socket.create_connection((CONFIG.host, CONFIG.web.port)) as connection:
+        connection.sendall(request("patient", tmp_path))
+        eventually((tmp_path / "began").exists)
+    assert http.post("/functions/shown", json=[1]).json() == "1"  # it follows the cancellation
+    (tmp_path / "open").touch()
+    eventually(lambda: states(http, "patient", 1) == ["done"])
+
+
 def test_clients_that_leave_cancel_their_waiting_calls_without_a_key(
     http: httpx.Client, client: Client, tmp_path: Path
 ) -> None:
-    def request(name: str, header: str) -> bytes:
-        body = json.dumps([str(tmp_path / name)])
-        return (
-            f"POST /functions/note HTTP/1.1\r\nHost: {CONFIG.host}\r\nContent-Length: {len(body)}\r\n"
-            f"Authorization: Bearer {CONFIG.web.token}\r\n{header}\r\n{body}"
-        ).encode()
-
-    requests = [request(f"left {number}", "") for number in range(18)]
+    requests = [request("note", tmp_path / f"left {number}") for number in range(18)]
+    keyed = request("note", tmp_path / "keyed", f"Idempotency-Key: {tmp_path.name}\r\n")
     with busy_executors(client, tmp_path):
         with ExitStack() as connections:
-            for each in [request("keyed", f"Idempotency-Key: {tmp_path.name}\r\n"), *requests]:
+            for each in [keyed, *requests]:
                 connection = socket.create_connection((CONFIG.host, CONFIG.web.port))
                 connections.enter_context(connection).sendall(each)
             eventually(lambda: states(http, "note", 19) == ["waiting"] * 19)
@@ -190,7 +210,7 @@ def command(*arguments: str, code: int = 0) -> str:
 
 
 def new_token(name: str) -> str:
-    return command("new", name, "--allow", "shown", "--allow", "refuse").strip()
+    return command("new", name, "--allow", "shown", "--allow", "refuse").splitlines()[0]
 
 
 def test_a_token_is_made_listed_and_revoked(connect: Connect, client: Client, group: Group) -> None:

@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import numpy as np
@@ -17,6 +17,7 @@ import pydantic
 import pytest
 
 from ray_sched.client.functions import plain
+from ray_sched.code.annotations import names_in
 from ray_sched.code.signatures import signature_of, with_schemas
 from ray_sched.web.openapi import as_page, describe
 
@@ -98,6 +99,12 @@ def test_outlines_give_the_schemas_that_the_types_give(monkeypatch: pytest.Monke
 def test_an_outline_names_only_standard_classes(outline: Any) -> None:
     described = {"parameters": [], "result": {}, "outlines": {"classes": [], "types": [outline]}}
     assert with_schemas(described)["result"] == {}
+
+
+def test_only_the_variables_that_annotations_name_travel_with_a_function() -> None:
+    def function(kind: Literal["send"], sizes: list["Size"], a: Annotated[int, "many"]): ...  # noqa: UP037
+
+    assert sorted(names_in(plain(function))) == ["Annotated", "Literal", "Size"]
 
 
 def test_python_programs_and_their_calls_do_not_import_pydantic(tmp_path: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import json
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
@@ -203,6 +203,8 @@ def test_a_result_is_checked_and_has_only_the_fields_of_its_annotation(http: Htt
     assert http(returning(np.array([[np.nan, 2]]), list[list[float]])) == (200, [[None, 2]])
     assert http(returning(np.int64(2), int)) == (200, 2)
     assert http(returning(Line("a", tags={*"dcba"}), dict)) == (200, LINE_JSON)
+    assert http(returning(iter([1, "a"]), list[int]))[0] == 500, "and not the rest of its items"
+    assert http(returning([np.arange(2)], Sequence[np.ndarray])) == (200, [[0, 1]])
     status, text = http(returning([1, "a"], list[int]))
     assert status == 500 and "does not fit its annotation: result[1]: " in text
 
