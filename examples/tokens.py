@@ -5,25 +5,25 @@ python tokens.py
 curl -N -H "Authorization: Bearer TOKEN" -d '["red"]' http://127.0.0.1:8266/functions/tokens
 """
 
-import functools
 import itertools
 from collections.abc import Iterator
 
 import ray_sched
 
+model: dict[str, str] = {}
 
-@functools.cache
-def model() -> dict[str, str]:
-    """Load the model, once in each executor. This one only knows which word follows another."""
+
+def load_model() -> None:
+    """Load the model before the first call. This one only knows which word follows another."""
     print("loading the model")
-    return dict(itertools.pairwise(["red", "orange", "yellow", "green", "blue"]))
+    model.update(itertools.pairwise(["red", "orange", "yellow", "green", "blue"]))
 
 
 with ray_sched.connect() as client:
 
-    @client.function(name="tokens")  # for a real model, add executor="gpu"
+    @client.function(name="tokens", setup=load_model)  # for a real model, add executor="gpu"
     def tokens(word: str) -> Iterator[str]:
-        while word := model().get(word, ""):
+        while word := model.get(word, ""):
             yield word
 
     print(*tokens.stream("red"))
