@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
@@ -34,6 +34,24 @@ MOST_NAMES: Final = 3
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+class _Parts(NamedTuple):
+    """The functions of a traced DAG, and how they are connected."""
+
+    functions: list[cb.Function]
+    kinds: dict[str, str | None]
+    """The kind of executor for each function."""
+    links: list[tuple[str, str]]
+    inputs: dict[str, list[int]]
+    """As `_Registration.inputs`."""
+
+
+def _links_between(calls: list[tracing.TracedCall], function_of: dict[int, str]) -> list[tuple[str, str]]:
+    ends = [
+        (function_of[step], function_of[number]) for number, call in enumerate(calls) for step in call.steps
+    ]
+    return [link for link in dict.fromkeys(ends) if link[0] != link[1]]
 
 
 class _Registration:
@@ -79,61 +97,73 @@ class _Registration:
             calls = tracing.trace(self.function, self.signature)
             for call in calls:
                 call.function = call.function and call.function.for_dag(self._client)
-            functions: list[cb.Function] = []
-            links: list[tuple[str, str]] = []
-            inputs: dict[str, list[int]] = {}
-            kinds: dict[str, str | None] = {}
-            source = ""
-            if self._public_name is not None and any(call.inputs for call in calls):
-                # Other programs still send their arguments to the functions of the DAG that this one
-                # replaces. So the arguments of a public DAG go to a function whose name never changes.
-                source = arguments_of(self.title)
-                given = tracing.arguments_function((self.title, self.signature))
-                functions.append(build_function(given, source, annotated=self.function))
-                inputs[source] = list(range(len(self.signature.parameters)))
-            function_of: dict[int, str] = {}
-            """The function that makes each call, by the call's number."""
-            for group in tracing.in_functions(calls):
-                positions = tracing.inputs_of(group.values())
-                others = [call for number, call in enumerate(calls) if number not in group]
-                needed = {step for call in others for step in call.steps if step in group}
-                made = [*dict.fromkeys(call.name for call in group.values())]
-                step = tracing.step_function(group, sorted(needed), gets_inputs=not source)
-                message = build_function(step, f"{self.title}/{'-'.join(made[:MOST_NAMES])}")
-                digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
-                message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
-                functions.append(message)
-                kinds[message.name] = group[min(group)].kind
-                function_of.update(dict.fromkeys(group, message.name))
-                if source and positions:
-                    links.append((source, message.name))
-                elif positions:
-                    inputs[message.name] = positions
-            names = [DagFunction(message.name, executor=kinds.get(message.name)) for message in functions]
-            ends = [
-                (function_of[step], function_of[number])
-                for number, call in enumerate(calls)
-                for step in call.steps
-            ]
-            links += [link for link in dict.fromkeys(ends) if link[0] != link[1]]
-            for message in functions:
-                self._client.register_message(message)
-            content = hashlib.sha256(repr((names, links)).encode()).hexdigest()[:12]
-            name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
-            try:
-                self._client.register_dag(name, names, links, replace=True, num_replicas=self._num_replicas)
-            except DagExistsError:  # an original scheduler replaces no DAG
-                if self._public_name is not None:
-                    raise
-            self.name = name
-            self.inputs = inputs
+            parts = self._parts_of(calls)
+            self.name = self._register_parts(parts)
+            self.inputs = parts.inputs
             self._snapshot = snapshot
             self._renew_at = time.monotonic() + RENEW_S
             self._renewal = number
             if self._public_name is not None:
-                renewals.by_name[name] = self.register
+                renewals.by_name[self.name] = self.register
             else:
-                renewals.by_name.pop(name, None)  # `register_dag` has added it
+                renewals.by_name.pop(self.name, None)  # `register_dag` has added it
+
+    def _parts_of(self, calls: list[tracing.TracedCall]) -> _Parts:
+        parts = _Parts([], {}, [], {})
+        has_source = self._public_name is not None and any(call.inputs for call in calls)
+        source = self._add_source(parts) if has_source else ""
+        function_of: dict[int, str] = {}
+        """The function that makes each call, by the call's number."""
+        for group in tracing.in_functions(calls):
+            message = self._function_for(group, calls, gets_inputs=not source)
+            parts.functions.append(message)
+            parts.kinds[message.name] = group[min(group)].kind
+            function_of.update(dict.fromkeys(group, message.name))
+            positions = tracing.inputs_of(group.values())
+            if source and positions:
+                parts.links.append((source, message.name))
+            elif positions:
+                parts.inputs[message.name] = positions
+        parts.links.extend(_links_between(calls, function_of))
+        return parts
+
+    def _add_source(self, parts: _Parts) -> str:
+        """Add the function that gets the arguments of a public DAG, and return its name.
+
+        That name never changes: other programs still send arguments for the DAG that this one replaces.
+        """
+        source = arguments_of(self.title)
+        given = tracing.arguments_function((self.title, self.signature))
+        parts.functions.append(build_function(given, source, annotated=self.function))
+        parts.inputs[source] = list(range(len(self.signature.parameters)))
+        return source
+
+    def _function_for(
+        self, group: dict[int, tracing.TracedCall], calls: list[tracing.TracedCall], *, gets_inputs: bool
+    ) -> cb.Function:
+        """Return the function that makes a group of the DAG's calls."""
+        others = [call for number, call in enumerate(calls) if number not in group]
+        needed = {step for call in others for step in call.steps if step in group}
+        made = [*dict.fromkeys(call.name for call in group.values())]
+        step = tracing.step_function(group, sorted(needed), gets_inputs=gets_inputs)
+        message = build_function(step, f"{self.title}/{'-'.join(made[:MOST_NAMES])}")
+        digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
+        message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
+        return message
+
+    def _register_parts(self, parts: _Parts) -> str:
+        """Register the functions and the DAG, and return its name."""
+        for message in parts.functions:
+            self._client.register_message(message)
+        names = [DagFunction(each.name, executor=parts.kinds.get(each.name)) for each in parts.functions]
+        content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
+        name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
+        try:
+            self._client.register_dag(name, names, parts.links, replace=True, num_replicas=self._num_replicas)
+        except DagExistsError:  # an original scheduler replaces no DAG
+            if self._public_name is not None:
+                raise
+        return name
 
     def __getstate__(self) -> dict[str, Any]:
         """Functions on executors can call the DAG, but not register it."""
