@@ -9,8 +9,8 @@ from __future__ import annotations
 import inspect
 import time
 from collections.abc import Callable, Mapping, Sequence, Set
-from functools import cached_property, partial
-from types import CoroutineType, FunctionType, TracebackType
+from functools import cached_property
+from types import CoroutineType, TracebackType
 from typing import Any, Final
 
 from ray_sched.core.catalog.function_settings import (
@@ -73,13 +73,6 @@ class Served:
         self._is_set_up |= is_shared
         return is_shared
 
-    def may_overwrite(self, others: Sequence[Served]) -> bool:
-        """Return whether this `setup` may undo theirs in the same modules, as `partial(load, 3)` undoes
-        `partial(load, 2)`. A module's own functions are written to run in one process."""
-        if any(_recipe(other.setup) == _recipe(self.setup) for other in others):
-            return False
-        return not all(_is_of_module(self.setup) and _is_of_module(other.setup) for other in others)
-
     @cached_property
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self.__wrapped__)
@@ -104,19 +97,6 @@ class Served:
         count = len(columns) - len(self._keywords)
         named = dict(zip(self._keywords, columns[count:], strict=True))
         return results_of_batch(_completed(self.__wrapped__(*columns[:count], **named)), len(rows))
-
-
-def _is_of_module(setup: object) -> bool:
-    return isinstance(setup, FunctionType) and "<" not in setup.__qualname__
-
-
-def _recipe(setup: object) -> object:
-    """Return what is equal for two copies of one `setup`."""
-    if isinstance(setup, partial):
-        return _recipe(setup.func), repr((setup.args, setup.keywords))
-    if isinstance(setup, FunctionType):
-        return setup.__code__, repr((setup.__defaults__, inspect.getclosurevars(setup).nonlocals))
-    return setup
 
 
 def _served(function: Callable[..., Any], setup: Any, settings: tuple[int, float, int]) -> Served:

@@ -44,8 +44,8 @@ class ExecutorServer:
 
     Args:
         on_stuck: Called in the I/O thread if a function must be stopped, or takes too long to load. Called
-            in the run thread if a `setup` needs a new process. By default the process exits with status 1,
-            and has to be started again.
+            in the run thread if the Policy asks for a fresh process. By default the process exits with
+            status 1, and has to be started again.
         on_departed: Called in the run thread when a departing executor has finished. `stop` is still
             necessary.
         on_release: Called in the run thread when an app's executor enters another phase.

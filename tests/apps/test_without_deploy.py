@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ray_sched.client.client import Client
-from tests.apps.shop import RunningGroup, Shop
+from tests.apps.shop import Project, RunningGroup, Shop
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
@@ -45,19 +45,34 @@ print(*tasks.order("late").result())
 """,
 }
 ORDER = "print(*tasks.order.enqueue('a').result())"
+PLAIN = (
+    "import boot, ray_sched; vat = lambda: boot.set_up() or django.conf.settings.VAT;"
+    "print(ray_sched.connect().submit(vat).result())"
+)
+MODEL = """
+import functools, os, pathlib
+
+@functools.cache
+def weights():
+    pathlib.Path("loads.txt").open("a").write("load ")
+    return int(pathlib.Path("weights.txt").read_text())
+
+def predict(x):
+    return weights() * x, os.getpid()
+"""
+CONNECT = "import model, ray_sched; client = ray_sched.connect()"
 
 
-def test_a_process_keeps_its_modules_for_equal_files_and_is_replaced_for_others(
+def test_each_version_of_a_django_project_runs_in_a_process_of_its_own(
     tmp_path: Path, group: RunningGroup, client: Client
 ) -> None:
     shop = Shop(tmp_path, group.host, {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")})
     shop.write(FILES)
-    *first, pid = shop.python(ORDER).split()
-    assert first == ["19", "1", "1"]
+    assert shop.python(ORDER).split()[:3] == ["19", "1", "1"]
     # This program has a further module. Django's signals write a receipt for its order, too.
-    assert shop.python(f"import urls; {ORDER}").split() == ["19", "2", "1", pid]
+    assert shop.python(f"import urls; {ORDER}").split()[:3] == ["19", "2", "1"]
     order = client.function("plain.order")
-    assert order("b").result() == (19, 3, 1, int(pid))
+    assert order("b").result()[:3] == (19, 3, 1)
 
     with shop.start("-B", "old_worker.py", DJANGO_SETTINGS_MODULE="conf") as old:
         try:
@@ -65,6 +80,7 @@ def test_a_process_keeps_its_modules_for_equal_files_and_is_replaced_for_others(
             assert old.stdout.readline() == "started\n"
             shop.write({"blog/__init__.py": ""})
             shop.configure(vat=21, apps=("shop", "blog"))
+            assert shop.python(PLAIN) == "21"
             shop.python("tasks.order.name")
             stored = client.kvs.get_bytes("funcs/plain.order")
             eventually(lambda: order("b").result()[0] == 21, "the new version has taken over")
@@ -75,3 +91,33 @@ def test_a_process_keeps_its_modules_for_equal_files_and_is_replaced_for_others(
     assert output.startswith("21 "), errors
     assert client.kvs.get_bytes("funcs/plain.order") == stored
     client.remove("plain.order")
+
+
+def test_a_model_reads_its_weights_again_and_outlives_a_version_that_fails_and_other_files(
+    tmp_path: Path, group: RunningGroup, client: Client
+) -> None:
+    project = Project(tmp_path, group.host)
+
+    def register(weights: str, source: str = MODEL) -> None:
+        project.write({"model.py": source, "weights.txt": weights})
+        function = "client.function(model.predict, name='plain.predict', setup=model.weights)"
+        project.run("-B", "-c", f"{CONNECT}; {function}")
+
+    register("2")
+    predict = client.function("plain.predict")
+    assert predict(1).result()[0] == 2
+    register("3")
+    eventually(lambda: predict(1).result()[0] == 3, "the new weights serve", PATIENCE_S)
+    serving = predict(1).result()
+
+    register("broken", f"{MODEL}\nedited = True")
+    loads = tmp_path / "loads.txt"
+    eventually(lambda: len(loads.read_text().split()) >= 3, "the third version loads", PATIENCE_S)
+    assert predict(1).result() == serving
+
+    project.write({"model.py": f"{MODEL}\ndef pid(_=0): return os.getpid()"})
+    calls = "*client.map(model.pid, range(20)), client.dag(lambda: pid(pid()))().result()"
+    pids = project.run("-B", "-c", f"{CONNECT}; pid = client.function(model.pid); print({calls})").split()
+    assert len(pids) == 21 and str(serving[1]) not in pids
+    assert predict(1).result() == serving
+    client.remove("plain.predict")

@@ -28,7 +28,7 @@ from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.module_variables import Kept
-from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms, OtherModulesError
+from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
 from ray_sched.executor.run.calling import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -79,10 +79,15 @@ class _Loaded:
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
     kept: Kept = field(default_factory=dict)
+    is_object: bool = False
+    """Whether it was registered as a class, so that it has state."""
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """As in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
     """By whether a DAG gives it batches. The first HTTP call makes them."""
+
+
+_NOT_LOADED: Final = _Loaded(b"", None, None)
 
 
 class Functions:
@@ -113,6 +118,8 @@ class Functions:
         """The latest functions for which there was no room."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
+        self._versions: dict[str, str] = {}
+        """By function: the pin whose `setup` has claimed modules. The next version needs another process."""
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code; in seconds of the monotonic
         clock."""
@@ -162,6 +169,34 @@ class Functions:
         self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
+
+    @property
+    def may_refuse(self) -> bool:
+        """Whether a `setup` has claimed modules: see `program_modules.py`."""
+        return bool(self._versions)
+
+    def refuses_call(self, name: str, code: int, body: bytes) -> bool:
+        """As `refuses`, for the arguments of `get`."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        if loaded is not None and loaded.call is not None and loaded.code >= code:
+            return False
+        return self.refuses(name, body if is_private(name) else b"")
+
+    def refuses(self, name: str, body: bytes = b"") -> bool:
+        """Return whether the present code of a function, or of a pin, needs another process."""
+        if self._programs is None or not self.may_refuse:
+            return False
+        function = function_of_pin(name)
+        if self._versions.get(function, name) != name:
+            return True
+        try:
+            body, loaded = body or self._stored(function or name), self._pinned.get(name)
+            if loaded is not None and loaded.call is not None and loaded.body == body:
+                return False
+            program = self._program_in(body)
+        except Exception:  # loading it fails in the same way, and gives its calls the error
+            return False
+        return program is not None and self._programs.host_of(program, bool(function)) is None
 
     def deploy(self, functions: Mapping[str, Callable[..., Any]]) -> None:
         """Keep the functions of a release for good. No registration replaces them."""
@@ -245,20 +280,29 @@ class Functions:
     def set_up(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
         """Load a function, run its `setup`, and keep it until `unpin`.
 
-        Raises as `pin` does, and what `setup` raises. Then a later call tries again. After OtherModulesError,
-        nothing is kept.
+        Raises as `pin` does, and what `setup` raises. Then a later call tries again.
         """
-        self._pinned.setdefault(pin, self._others.pop(pin, _Loaded(b"", None, None)))
+        self._pinned.setdefault(pin, self._others.pop(pin, _NOT_LOADED))
         try:
-            served, loaded = served_of(self.get(pin)), self._pinned[pin]
-        except OtherModulesError:
-            del self._pinned[pin]
-            raise
+            self._choose_program(pin)
+            self._run_setup(pin, unlocked)
+        finally:  # also a `setup` that fails may have done a part of its work
+            program = self._pinned.get(pin, _NOT_LOADED).program
+            if self._programs is not None and program is not None and self._programs.claim(program):
+                self._versions[function_of_pin(pin)] = pin
+                self._remove_other_copies()
+
+    def _choose_program(self, pin: str) -> None:
+        """Give a pin its program before it loads, so that it keeps the modules if the load fails."""
+        if self._programs is None or self._pinned[pin].call is not None:
+            return
+        if (program := self._program_in(self._stored(function_of_pin(pin)))) is not None:
+            self._pinned[pin] = _Loaded(b"", None, self._programs.join(program, has_setup=True))
+
+    def _run_setup(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
+        served, loaded = served_of(self.get(pin)), self._pinned[pin]
         if served is None:  # it was registered again meanwhile
             return
-        if loaded.program is not None and loaded.program.tops and served.may_overwrite(self._beside(pin)):
-            loaded = self._pinned[pin] = self._load(pin, False, loaded.body, is_apart=True)
-            served = served_of(loaded.call) or served
         for other in self._pinned.values():  # functions of one module may share their `setup`
             is_alike = (other.program, other.run) == (loaded.program, loaded.run) and all(
                 other.variables.get(name, value) == value for name, value in loaded.variables.items()
@@ -277,16 +321,15 @@ class Functions:
         finally:
             self.loading_since = self._setup_since = None
 
-    def _beside(self, pin: str) -> list[Served]:
-        """Return those in a pin's modules that have a `setup`, and are of other programs or are its other
-        versions."""
-        own, name = self._pinned[pin], function_of_pin(pin)
-        return [
-            served
-            for each, other in self._pinned.items()
-            if each != pin and other.program is own.program and (served := served_of(other.call))
-            if served.setup and (other.run != own.run or function_of_pin(each) == name)
-        ]
+    def _remove_other_copies(self) -> None:
+        """Unload the functions that have another copy of claimed modules. Those with state stay."""
+        assert self._programs is not None
+        for name, loaded in [*self._others.items(), *self._pinned.items()]:
+            if loaded.program is None or loaded.is_object or function_of_pin(name):
+                continue
+            is_other_copy = self._programs.host_of(loaded.program) is not loaded.program
+            if is_other_copy and self._others.pop(name, None) is None:
+                self._pinned[name] = _NOT_LOADED
 
     def unpin(self, name: str, *, is_idle: bool = False) -> None:
         """If no function runs (`is_idle`), the memory of a `setup` is free afterwards."""
@@ -323,21 +366,26 @@ class Functions:
         Raises as `pin` does.
         """
         if name in self._pinned:
-            self._pinned[name] = self._load(name, is_busy)
+            self._pinned[name] = _NOT_LOADED if self.refuses(name) else self._load(name, is_busy)
         elif name in self._others:
             del self._others[name]
 
-    def _load(self, name: str, is_busy: bool, body: bytes = b"", *, is_apart: bool = False) -> _Loaded:
-        """A function that `is_apart` gets a copy of its program's modules for itself."""
+    def _stored(self, name: str) -> bytes:
+        lattice = self._read(PREFIX + name)
+        if lattice is None:
+            raise FunctionNotFoundError(f"no function {name!r} is registered")
+        return payload_of(lattice)
+
+    def _program_in(self, body: bytes) -> LoadedProgram | None:
+        value = _value_in(body)
+        run = next((each.value.decode() for each in value.variables if each.name == RUN), "")
+        return None if self._programs is None else self._programs.of(value, run)
+
+    def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
         has_setup, name = bool(function_of_pin(name)), function_of_pin(name) or name
-        if not body:
-            lattice = self._read(PREFIX + name)
-            if lattice is None:
-                raise FunctionNotFoundError(f"no function {name!r} is registered")
-            body = payload_of(lattice)
+        body = body or self._stored(name)
         try:
-            # A pickle starts with 0x80, and a serialized `Value` never does.
-            value = cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
+            value = _value_in(body)
             is_original = not value.program and not value.sources
             library = self._original_library if is_original else self._library
             programs = self._programs
@@ -345,8 +393,7 @@ class Functions:
             run = variables.pop(RUN, b"").decode()
             program = None if programs is None else programs.of(value, run)
             if programs is not None and program is not None:
-                shared = programs.for_setup if has_setup else programs.for_function
-                program = LoadedProgram(program.files, program.folder) if is_apart else shared(program)
+                program = programs.join(program, has_setup)
             if programs is not None and not programs.is_in(program, variables):
                 if is_busy:
                     return _Loaded(body, None, program, library=library)
@@ -370,11 +417,10 @@ class Functions:
                 is_original,
                 run,
                 classes,
+                is_object=isinstance(made, tuple),
                 annotation_names={**value.annotation_names},
             )
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
-            raise
-        except OtherModulesError:
             raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.
@@ -433,6 +479,11 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
             names[name] = loads_pickle(pickled)
     unpickling.restore(loaded.classes)
     return names
+
+
+def _value_in(body: bytes) -> cb.Value:
+    # A pickle starts with 0x80, and a serialized `Value` never does.
+    return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
 
 
 def _take_setup(value: cb.Value) -> Any:

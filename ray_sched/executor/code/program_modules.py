@@ -6,7 +6,15 @@ time, and so do settings like `os.environ`. Only functions of one program run at
 `running.py`).
 
 A `setup` may leave references to its program's modules in installed packages, as `django.setup()` does. So a
-process runs the `setup`s of a project with only one copy of its modules: see `LoadedPrograms.for_setup`.
+second copy of these modules would be wrong. It may also leave a model in the modules, which another `setup`
+would overwrite or take for its own. So after a `setup` has used modules of a project, the process *claims*
+them for good:
+
+1. Functions without a `setup` run in these modules if their files are equal.
+2. Another `setup` runs there only if it also comes from the same run of the program.
+3. The executor refuses all other functions of the project. `core/pins/fresh_processes.py` finds them a place.
+
+Programs belong to one project if they import a module from the same place.
 """
 
 from __future__ import annotations
@@ -29,7 +37,6 @@ from weakref import WeakValueDictionary, ref
 from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
-from ray_sched.errors import RaySchedError
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
@@ -37,10 +44,6 @@ from ray_sched.serialization import own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
-
-
-class OtherModulesError(RaySchedError):
-    """This process has run a `setup` with another copy of a project's modules."""
 
 
 class LoadedProgram:
@@ -115,8 +118,10 @@ class LoadedPrograms:
         self._fetch = fetch
         self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
         """Those of the functions that are loaded."""
-        self._set_up: dict[tuple[str, str], ref[LoadedProgram]] = {}
+        self.claims: dict[tuple[str, str], ref[LoadedProgram]] = {}
         """By top-level module and its folder: the program that has run a `setup` with it."""
+        self._compared: LoadedProgram | None = None
+        """Keeps the latest guest of a claim in `_known`, so that its files are not read for each function."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that have the names of the current program's."""
         self._settings = self._without_program = ProgramSettings()
@@ -140,35 +145,40 @@ class LoadedPrograms:
             self._known[digest, run if program.tops else ""] = program
         return program
 
-    def for_setup(self, program: LoadedProgram) -> LoadedProgram:
-        """Return the program in which a `setup` of this one runs: itself, or an earlier one with equal files.
+    def claim(self, program: LoadedProgram) -> bool:
+        """Keep the modules that a program's `setup` has used. Return False if it has used none."""
+        imported = program.tops & (sys.modules if program is self.current else program.modules).keys()
+        for top in imported:
+            self.claims.setdefault(
+                (top, program.borrowed.get(top, program).manifest.origins[top]), ref(program)
+            )
+        self._compared = None
+        return bool(imported)
 
-        Programs belong to one project if they import a module from the same place. Raises OtherModulesError
-        if the earlier program has other files, or if its modules are not loaded any more.
-        """
-        if (chosen := self._with_equal_files(program)) is None:
-            raise OtherModulesError("the executor has run a setup with other files of the project: try again")
-        self._set_up.update(dict.fromkeys(program.manifest.origins.items(), ref(chosen)))
-        return chosen
-
-    def for_function(self, program: LoadedProgram) -> LoadedProgram:
-        """As `for_setup`, for a function without one. For other files, it returns the program itself."""
-        return self._with_equal_files(program) or program
-
-    def _with_equal_files(self, program: LoadedProgram) -> LoadedProgram | None:
+    def host_of(self, program: LoadedProgram, has_setup: bool = False) -> LoadedProgram | None:
+        """Return the program in whose modules a function of this one runs; None if a claim refuses it."""
         places = program.manifest.origins.items()
-        earlier = {self._set_up[place]() for place in places if place in self._set_up} or {program}
-        chosen = earlier.pop()
-        if earlier or chosen is None or not (chosen is program or chosen.has_equal_files(program)):
+        hosts = {self.claims[place]() for place in places if place in self.claims} or {program}
+        host = hosts.pop()
+        if hosts or host is None:  # there are several, or the modules were freed
             return None
-        added = program.tops - chosen.tops
-        chosen.borrowed.update(dict.fromkeys(added, program))
-        chosen.tops |= added
-        if added and chosen is self.current:
+        if host is program:
+            return program
+        self._compared = program
+        is_other_run = has_setup and host.files.run != program.files.run
+        return host if not is_other_run and host.has_equal_files(program) else None
+
+    def join(self, program: LoadedProgram, has_setup: bool) -> LoadedProgram:
+        """Return the host of a program, with the modules added that it lacks. Without a host, the program
+        gets a copy of the modules, because its call can go nowhere else."""
+        host = self.host_of(program, has_setup) or program
+        added = program.tops - host.tops
+        host.borrowed.update(dict.fromkeys(added, program))
+        host.tops |= added
+        if added and host is self.current:
             self._hidden.update(_take(added))
-            unpickling.program_modules = chosen.tops
-        self._set_up.update({place: ref(chosen) for place in places if place[0] in added})
-        return chosen
+            unpickling.program_modules = host.tops
+        return host
 
     @property
     def state(self) -> ProcessState:

@@ -29,6 +29,7 @@ from ray_sched.core.executing.events import (
     Leave,
     Loaded,
     LoadFunction,
+    PinArrived,
     ReportPins,
     Run,
     Tick,
@@ -37,7 +38,6 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
-from ray_sched.executor.code.program_modules import OtherModulesError
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
@@ -86,8 +86,8 @@ class RunThread:
         self._parts = parts
         self._on_departed = on_departed
         self._exit_process = exit_process
-        self._refused_pins: set[str] = set()
-        """Those that need a new process."""
+        self._restarts = False
+        """Whether the Policy has asked for a fresh process."""
         # These are used for each call.
         self._events = parts.events.queued
         self._load = parts.load
@@ -181,6 +181,8 @@ class RunThread:
                     self._do(work)
                     self._has_left = isinstance(work, Leave)
                     self.handle_events()
+                if self._restarts:
+                    self._restart_if_idle()
                 self._report_if_due()
             except Exception:
                 if not self._parts.stopping.is_set():
@@ -235,6 +237,8 @@ class RunThread:
                 self._queue.add(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
+            elif isinstance(event, PinArrived) and event.pin.restarts:
+                self._restarts = True
             else:
                 self._history.arrived(event)
                 if isinstance(event, DepartArrived) and event.is_message:
@@ -322,6 +326,8 @@ class RunThread:
             match work:
                 case Run():
                     self._run(work)
+                case LoadFunction(pin) if self._refuses_pin(pin):
+                    self._handle(Loaded(pin, cb.NOT_PINNED))
                 case LoadFunction(pin) if pin.has_setup:
                     self._set_up(pin)
                 case LoadFunction():
@@ -337,9 +343,10 @@ class RunThread:
         """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
         was_unpinned = first.header.pin and first.header.pin not in self._reports.functions
-        if was_unpinned or (self._release is not None and self._release.is_worn):
+        refused = "" if was_unpinned else self._refused_function(first)
+        if was_unpinned or refused or (self._release is not None and self._release.is_worn):
             for request in run.requests:
-                self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+                self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, function=refused))
             return
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
@@ -434,9 +441,6 @@ class RunThread:
         finally:
             load.loading = loading_before
             self.running.end(setup)
-        if isinstance(failure, OtherModulesError):
-            self._refuse_or_restart(pin)
-            return
         if failure is not None:
             logger.warning("a setup has failed", extra=fields(function=name, error=kind_of(failure)))
         others = load.failed_setups.intersection(self._queue.functions) - {pin.name}
@@ -444,15 +448,32 @@ class RunThread:
         load.setup_us = {pin.name: round((time.monotonic() - setup.began) * 1e6), **load.setup_us}
         self._handle(Loaded(pin))
 
-    def _refuse_or_restart(self, pin: internal.PinFunction) -> None:
-        """A pin needs a new process. If this one holds other pins, it first lets the other executors try."""
+    def _refused_function(self, request: RunRequest) -> str:
+        """Return a function of a call that needs another process; "" if the call may run here."""
+        header = request.header
+        if request.owner is None or request.given:  # it cannot go back
+            return ""
+        if self._restarts:  # the process cannot end while a function here waits for a nested call
+            return "" if header.depth and self._load.waits else request.function
+        if header.pin or not self._parts.functions.may_refuse:
+            return ""
+        functions = zip(header.functions, header.codes, strict=False)
+        refuses = self._parts.functions.refuses_call
+        return next((name for name, code in functions if refuses(name, code, header.body)), "")
+
+    def _refuses_pin(self, pin: internal.PinFunction) -> bool:
+        if self._restarts:  # as for calls
+            return not self._load.waits
+        return self._parts.functions.refuses(pin.name)
+
+    def _restart_if_idle(self) -> None:
         parts = self._parts
-        may_end = not self._queue.functions or pin.name in self._refused_pins
-        if not may_end or self.running.all or parts.async_calls.all or self._queue.waiting:
-            self._refused_pins.add(pin.name)
-            self._handle(Loaded(pin, cb.NO_RESOURCES))
+        if self.running.all or parts.async_calls.all or self._queue.waiting:
             return
-        logger.info("executor %s restarts, because a setup needs other modules than it has", parts.place)
+        logger.info(
+            "executor %s restarts, because a function needs other modules than its setup has used",
+            parts.place,
+        )
         self.return_calls()
         parts.load.is_late = True
         self._reports.status()

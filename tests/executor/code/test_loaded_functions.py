@@ -8,11 +8,9 @@ import shutil
 import sys
 import threading
 import zipfile
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -26,7 +24,6 @@ from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.program_modules import LoadedPrograms
-from ray_sched.executor.run.calling import served_of
 from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
@@ -207,7 +204,7 @@ def test_after_a_setup_all_functions_of_equal_files_have_its_modules(
     functions = Functions(bench.kvs.get, None, programs)
     first = functions.get("first")
     if has_set_up:
-        programs.for_setup(programs.current)
+        programs.claim(programs.current)
     second = functions.get("second")
     assert (second.__globals__ is first.__globals__) == has_set_up and second() == 2
 
@@ -215,47 +212,69 @@ def test_after_a_setup_all_functions_of_equal_files_have_its_modules(
 MODEL = "state = {}\ndef load(n=5): state['n'] = n\ndef read(): return state['n']"
 
 
-def served_by(bench: Bench, functions: Functions, name: str, run: str, setup: str) -> Callable[[], Any]:
-    """Let a program register a function of `MODEL` with a `setup`, and pin it."""
+def register_model(bench: Bench, name: str, run: str, setup: str = "None", source: str = MODEL) -> str:
+    """Let a program register a function of `MODEL`. Return the name under which it is loaded."""
     archive, manifest = io.BytesIO(), sources.Manifest("", {"its_model": "/", "its_main": "/"}, [], "")
     main = [
         "from functools import partial",
         "from its_model import load, read",
         "from ray_sched.client.functions import plain",
-        "from ray_sched.code.served import FunctionSettings, Served",
-        "def make(setup): return plain(Served(read, eval(setup), FunctionSettings(replicas=1)))",
+        "from ray_sched.code.served import with_settings",
+        "def make(setup): return plain(with_settings(read, setup=eval(setup)))",
     ]
     with zipfile.ZipFile(archive, "w") as files:
         files.writestr(sources.MANIFEST, json.dumps(manifest._asdict()))
-        files.writestr("its_model.py", MODEL)
+        files.writestr("its_model.py", source)
         files.writestr("its_main.py", "\n".join(main))
     value = cb.Value(named=f"cits_main\nmake\n(V{setup}\ntR.".encode(), sources=archive.getvalue())
     value.variables.add(name=RUN, value=run.encode())
     bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
-    functions.set_up(
-        pin := pin_name(name, FunctionSettings(replicas=1, version=zlib.crc32(setup.encode()))), nullcontext()
-    )
-    return lambda: served_of(functions.get(pin)).__wrapped__
+    return name if setup == "None" else pin_name(name, FunctionSettings(version=len(setup)))
 
 
-@pytest.mark.parametrize(("name", "run"), [("other", "second run"), ("model", "first run")])
-@pytest.mark.parametrize("setup", ["partial(load, 5)", "lambda: load(5)", "load"])
-def test_another_setup_does_not_overwrite_a_model_that_serves(
-    bench: Bench, programs: LoadedPrograms, name: str, run: str, setup: str
+@pytest.mark.parametrize(
+    ("name", "run", "setup", "source", "is_refused"),
+    [
+        ("other", "first run", "load", MODEL, False),
+        ("other", "first run", "load", f"{MODEL}\nedited = True", True),
+        ("other", "second run", "partial(load, 2)", MODEL, True),
+        ("model", "first run", "load", MODEL, True),
+        ("other", "second run", "None", MODEL, False),
+        ("other", "second run", "None", f"{MODEL}\nedited = True", True),
+    ],
+)
+def test_after_a_setup_a_process_refuses_what_needs_other_modules(
+    bench: Bench, programs: LoadedPrograms, name: str, run: str, setup: str, source: str, is_refused: bool
 ) -> None:
     functions = Functions(bench.kvs.get, None, programs)
-    first = served_by(bench, functions, "model", "first run", "partial(load, 2)")
-    second = served_by(bench, functions, name, run, setup)
-    assert (first()(), second()()) == (2, 5)
+    functions.set_up(model := register_model(bench, "model", "first run", "partial(load, 2)"), nullcontext())
+    assert functions.refuses(register_model(bench, name, run, setup, source)) == is_refused
+    assert functions.get(model)(None) == 2
 
 
-@pytest.mark.parametrize("setup", ["partial(load, 5)", "lambda: load(5)", "load"])
-def test_the_same_setup_of_another_program_runs_in_the_same_modules(
-    bench: Bench, programs: LoadedPrograms, setup: str
+def test_a_setup_that_has_failed_or_ended_still_keeps_other_copies_away(
+    bench: Bench, programs: LoadedPrograms
 ) -> None:
     functions = Functions(bench.kvs.get, None, programs)
-    first, second = (served_by(bench, functions, name, name, setup) for name in ("first", "second"))
-    assert first() is second()
+    with pytest.raises(ZeroDivisionError):
+        functions.set_up(model := register_model(bench, "model", "first run", "lambda: 1 / 0"), nullcontext())
+    assert functions.refuses(register_model(bench, "other", "second run", "load"))
+    functions.unpin(model, is_idle=True)
+    assert functions.refuses(register_model(bench, "other", "second run", "load"))
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_function_from_before_a_setup_loses_its_own_copy_of_the_modules(
+    bench: Bench, programs: LoadedPrograms, is_pinned: bool, is_edited: bool
+) -> None:
+    functions = Functions(bench.kvs.get, None, programs)
+    functions.get(register_model(bench, "early", "first run", source=MODEL + "\n" * is_edited))
+    if is_pinned:
+        functions.pin("early")
+    functions.set_up(register_model(bench, "model", "second run", "load"), nullcontext())
+    assert functions.refuses_call("early", 0, b"") == is_edited
+    assert is_edited or functions.get("early")(None) == 5
 
 
 def test_each_function_has_the_variables_with_which_it_was_registered(
