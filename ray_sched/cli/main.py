@@ -15,12 +15,11 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from ray_sched.cli import apps, tokens
+from ray_sched.cli import apps, job_commands, tokens
 from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
-from ray_sched.core.calls.programs import is_program
-from ray_sched.errors import RaySchedError, RefusedError
+from ray_sched.errors import RaySchedError
 from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
@@ -245,66 +244,8 @@ def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
         click.echo(line)
 
 
-for _command in (*apps.COMMANDS, tokens.token):
+for _command in (*apps.COMMANDS, tokens.token, *job_commands.COMMANDS):
     main.add_command(_command)
-
-
-@main.command()
-@click.argument("id", metavar="ID")
-@host_option
-@keys_option
-def cancel(id: str, host: str | None, keys: Path | None) -> None:
-    """Cancel a call, or all calls of a program, even those that run already.
-
-    ID is `future.id` in the program that made the call, or the program's id in `ray-sched status`. A running
-    call ends with its executor's process, which is then restarted.
-    """
-    with connect_to(host, keys) as client:
-        has_waited = client.cancel(id)
-    if has_waited and not is_program(id):
-        click.echo(f"{id} is cancelled.")
-    else:
-        click.echo(f"{id} is being stopped, if it still runs.")
-
-
-@main.command()
-@click.option(
-    "--state",
-    type=click.Choice(["waiting", "running", "done", "failed", "cancelled"]),
-    help="Only the jobs in this state.",
-)
-@click.option("--function", metavar="NAME", help="Only the jobs of this function or DAG.")
-@host_option
-@keys_option
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
-def jobs(state: str | None, function: str | None, host: str | None, keys: Path | None, as_json: bool) -> None:
-    """List jobs, the oldest first. Times are local."""
-    from ray_sched.cli import job_lists
-
-    with connect_to(host, keys) as client:
-        for text in job_lists.of_jobs(client.iter_jobs(state=state, function=function), as_json):
-            click.echo(text)
-
-
-@main.command()
-@click.argument("ids", metavar="ID...", nargs=-1, required=True)
-@host_option
-@keys_option
-def retry(ids: Sequence[str], host: str | None, keys: Path | None) -> None:
-    """Run failed jobs again, with their latest code and all their retries.
-
-    `ray-sched jobs --state failed` lists their ids. The command does not wait for the jobs.
-    """
-    exit_code = 0
-    with connect_to(host, keys) as client:
-        for id in ids:
-            try:
-                client.retry(id)
-                click.echo(f"{id} runs again.")
-            except RefusedError as error:
-                click.echo(f"ray-sched: {error}", err=True)
-                exit_code = 1
-    sys.exit(exit_code)
 
 
 @main.command()

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, Type
 from ray_sched.client import tracing
 from ray_sched.client.calls import dask_graphs
 from ray_sched.client.calls.aliases import aliases_in
+from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain
 from ray_sched.client.future import Future
-from ray_sched.client.jobs import Jobs
+from ray_sched.client.jobs import Job, Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
@@ -249,16 +250,31 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             remote, item = self._latest_functions.of(applying([fn])), (fn, *item)
         return remote(*item)
 
-    def cancel(self, id: str, *, force: bool = True, timeout_s: float | None = None) -> bool:
+    @overload
+    def cancel(self, id: str, *, force: bool = True, timeout_s: float | None = None) -> bool: ...
+
+    @overload
+    def cancel(self, *, force: bool = True, **filters: Unpack[JobFilters]) -> builtins.list[Job]: ...
+
+    def cancel(
+        self, id: str | None = None, *, force: bool = True, timeout_s: float | None = None, **filters: Any
+    ) -> Any:
         """Cancel any call by its id, also one of another program. That program gets `CallCancelledError`.
 
         Args:
             id: The call's id, as `ray-sched status` and `Future.id` show it.
             force: Stop the function even if it runs. This restarts its executor's process.
             timeout_s: Seconds to wait for the scheduler's reply. Default: that of `connect`.
+            **filters: In place of an id: cancel all jobs that match the filters of `jobs`.
 
-        Returns whether no executor had the call yet.
+        Returns:
+            Whether no executor had the call yet. With filters: the jobs that are cancelled or being stopped.
+
+        Raises:
+            RefusedError: No job that can be cancelled matches the filters.
         """
+        if has_filters(id, filters):
+            return self._cancel_jobs(Selection(**filters), force)
         return self.calls.cancel(check_name("a call", id), force, self.timeout_or_default(timeout_s))
 
     def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Future[Any]:

@@ -7,11 +7,13 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from google.protobuf.message import Message
 
+from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.future import Future
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import response_in
@@ -22,11 +24,17 @@ from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire import message_types, ports
+from ray_sched.wire.calls_pb2 import Cancellation
 from ray_sched.wire.codec import check_name, parse
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 M = TypeVar("M", bound=Message)
 
 STATES: Final = ("waiting", "running", "done", "failed", "cancelled")
+IDS_AT_ONCE: Final = 500
+"""In one request. The scheduler answers others in between."""
 WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0}
 
 
@@ -103,6 +111,35 @@ class JobRequests:
             raise BadMessageError(f"there is no state {wanted.state[:100]!r}: use {', '.join(STATES)}")
         return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
 
+    def listed(self, wanted: pb.ListJobs) -> Iterator[pb.Job]:
+        """Yield the jobs of all pages. This changes `wanted`."""
+        while True:
+            page = self.page(wanted)
+            yield from page.jobs
+            if not page.next_page:
+                return
+            wanted.page = page.next_page
+
+    def cancel(self, names: Sequence[str], *, is_forced: bool) -> cb.GenericResponse:
+        message = Cancellation(ids=names, scope=Cancellation.RUNNING if is_forced else Cancellation.WAITING)
+        return self._ask(message_types.CANCELLATION, message, cb.GenericResponse, f"cancel {names[0]!r}")
+
+    def cancel_all(self, ids: Sequence[str], is_forced: bool) -> list[pb.Job]:
+        """Cancel jobs, and return what has become of them.
+
+        The last one comes first. Otherwise later jobs would take the executors of earlier ones.
+        """
+        for some in _parts(ids[::-1]):
+            self.cancel(some, is_forced=is_forced)
+        return [job for some in _parts(ids) for job in self.listed(pb.ListJobs(ids=some))]
+
+    def retry_all(self, ids: Sequence[str]) -> list[str]:
+        """Run failed jobs again, and return those that nobody else has meanwhile."""
+        retried: list[str] = []
+        for some in _parts(ids):
+            retried += self._ask(message_types.RETRY, pb.Retry(ids=some), pb.Retried, "retry jobs").ids
+        return retried
+
     def retry(self, id: str) -> None:
         retried = self._ask(message_types.RETRY, pb.Retry(ids=[id]), pb.Retried, f"retry job {id!r}")
         if id in retried.refused:
@@ -140,17 +177,14 @@ class Jobs(StoredValues):
 
     _remote: Callable[[Any], Any]
 
-    def jobs(
-        self, *, state: str | None = None, function: Any = None, since: datetime | None = None
-    ) -> builtins.list[Job]:
+    def jobs(self, **filters: Unpack[JobFilters]) -> builtins.list[Job]:
         """Return the jobs of all programs, in the order in which they were accepted.
 
         Failed jobs are listed for a week (`scheduler.failed_job_ttl_s`), and other ended ones for a day.
 
         Args:
-            state: Only those that are "waiting", "running", "done", "failed" or "cancelled".
-            function: Only those of this remote function or DAG, or of this name.
-            since: Only those that were accepted, or have ended, at this time or later. It needs a time zone.
+            **filters: Only the jobs that match all of [these](jobs.md#many-jobs-at-once): `state`,
+                `function`, `since` and `older_than`.
 
         Example:
             ```python
@@ -159,34 +193,74 @@ class Jobs(StoredValues):
                 client.retry(job.id)
             ```
         """
-        return [*self.iter_jobs(state=state, function=function, since=since)]
+        return [*self.iter_jobs(**filters)]
 
-    def iter_jobs(
-        self, *, state: str | None = None, function: Any = None, since: datetime | None = None
-    ) -> Iterator[Job]:
+    def iter_jobs(self, **filters: Unpack[JobFilters]) -> Iterator[Job]:
         """As `jobs`, but read them as they are needed. Use it if there may be millions."""
-        if since is not None and (not isinstance(since, datetime) or since.utcoffset() is None):
-            raise BadMessageError(f"since = {since!r} is not allowed: give a datetime with a time zone")
-        name = getattr(function, "title", None) if not isinstance(function, str) else function
-        wanted = pb.ListJobs(
-            state=None if state is None else check_name("a state", state),
-            function=None if function is None else check_name("a function", name),
-            since=None if since is None else since.timestamp(),
-        )
-        while True:
-            page = self._job_requests().page(wanted)
-            yield from map(_job, page.jobs)
-            if not page.next_page:
-                return
-            wanted.page = page.next_page
+        selection = Selection(**filters)
+        for job in self._job_requests().listed(selection.message()):
+            if selection.is_old_enough(job):
+                yield job_in(job)
 
-    def retry(self, id: str) -> Future[Any]:
+    @overload
+    def retry(self, id: str) -> Future[Any]: ...
+
+    @overload
+    def retry(self, **filters: Unpack[JobFilters]) -> builtins.list[Future[Any]]: ...
+
+    def retry(self, id: str | None = None, **filters: Any) -> Any:
         """Run a failed job again, with the same id and all its retries. Return its future.
+
+        With the filters of `jobs` in place of an id, run all failed jobs again that match, and return a list
+        of their futures.
 
         Raises:
             RefusedError: There is no such job, or it has not failed.
         """
-        self._job_requests().retry(check_name("a job", id))
+        if not has_filters(id, filters):
+            job = check_name("a job", id)
+            self._job_requests().retry(job)
+            return self._future_of_job(job)
+        selection, requests = Selection(**filters), self._job_requests()
+        ids = requests.retry_all(self._ids_of(selection, "failed"))
+        if not ids:
+            raise selection.no_match("has failed")
+        return [*map(self._future_of_job, ids)]
+
+    def _cancel_jobs(self, selection: Selection, force: bool) -> builtins.list[Job]:
+        # A job may begin or end an attempt between the lists, so the short one is read twice.
+        ids, requests = self._ids_of(selection, "running", "waiting", "running"), self._job_requests()
+        is_forced = force and selection.state != "waiting"
+        reached = ("cancelled", "running") if is_forced else ("cancelled",)
+        jobs = [job_in(job) for job in requests.cancel_all(ids, is_forced) if job.state in reached]
+        if not jobs:
+            raise selection.no_match("can be cancelled")
+        return jobs
+
+    def cancel_open(self, name: str) -> bool:
+        """As `cancel` with an id, but raise RefusedError if nothing waits or runs. Not for users."""
+        if not self.peer.has(Feature.JOBS):  # such a scheduler does not tell
+            return self.calls.cancel(check_name("a call", name), True, self._timeout_s)
+        reply = self._job_requests().cancel([check_name("a call", name)], is_forced=True)
+        if reply.response_id == message_types.NONE_OPEN:
+            raise RefusedError(
+                f"no call that waits or runs has the id, key or program {name!r}: for the jobs of a "
+                "function, use --function NAME"
+            )
+        return reply.success
+
+    def _ids_of(self, selection: Selection, *states: str) -> builtins.list[str]:
+        """Return the selected jobs that are in these states, the oldest first. Raises BadMessageError."""
+        if selection.state not in (None, *states):
+            allowed = " or ".join(sorted({*states}))
+            raise BadMessageError(f"state = {selection.state!r} is not allowed here: give {allowed}")
+        requests, found = self._job_requests(), {}
+        for state in [selection.state] if selection.state else states:
+            listed = filter(selection.is_old_enough, requests.listed(selection.message(state)))
+            found.update({job.id: job.accepted_at for job in listed})
+        return sorted(found, key=found.__getitem__)
+
+    def _future_of_job(self, id: str) -> Future[Any]:
         return self.calls.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def schedule(
@@ -271,6 +345,10 @@ class Jobs(StoredValues):
         return JobRequests(self._connection, self._timeout_s)
 
 
+def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    return (ids[start : start + IDS_AT_ONCE] for start in range(0, len(ids), IDS_AT_ONCE))
+
+
 def _limit(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
     if concurrency is None and rate is None:
         raise BadMessageError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
@@ -286,7 +364,7 @@ def _limit(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
     return pb.SetLimit(name=name, concurrency=concurrency, rate=int(parts[1]), window_s=WINDOWS_S[parts[2]])
 
 
-def _job(job: pb.Job) -> Job:
+def job_in(job: pb.Job) -> Job:
     return Job(
         id=job.id,
         function=title(job.function),

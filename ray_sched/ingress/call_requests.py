@@ -26,7 +26,7 @@ from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
-from ray_sched.ingress.cancelling import Cancelling
+from ray_sched.ingress.cancelling import Cancelling, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure
@@ -45,6 +45,7 @@ from ray_sched.wire.codec import (
     parse,
     refusal,
 )
+from ray_sched.wire.message_types import NONE_OPEN
 from ray_sched.wire.sockets import check_response_address
 
 log = logging.getLogger(__name__)
@@ -202,8 +203,10 @@ class CallRequests:
     def _cancel(self, names: Iterable[str], scope: pb.Cancellation.Scope, peer: Peer, now: float) -> None:
         """The reply says whether a call was still waiting. For a job, it comes when that is on the disk."""
 
-        def on_done(was_waiting: bool) -> None:
-            reply = Reply(cb.GenericResponse(success=was_waiting).SerializeToString())
+        def on_done(reached: Reached) -> None:
+            found = "" if reached else NONE_OPEN
+            response = cb.GenericResponse(success=Reached.WAITING in reached, response_id=found)
+            reply = Reply(response.SerializeToString())
             has_slices = self._work.now > now
             if self._owner.mode.is_durable and (self._owner.table.changed or has_slices):
                 self._jobs.when_settled(

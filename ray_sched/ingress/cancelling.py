@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable
 
 from ray_sched.core.calls.call import Call
@@ -12,47 +13,59 @@ from ray_sched.core.slices import SLICE, LongWork, Work
 from ray_sched.wire.calls_pb2 import Cancellation
 
 
-class Cancelling:
-    """Each method's result says whether one of the calls was still waiting."""
+class Reached(enum.Flag):
+    """The open calls that a cancel has found."""
 
+    NOTHING = 0
+    WAITING = enum.auto()
+    RUNNING = enum.auto()
+
+
+class Cancelling:
     def __init__(self, ledger: Ledger, work: LongWork) -> None:
         self._ledger = ledger
         self._owner = ledger.owner
         self._work = work
 
-    def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[bool]:
+    def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[Reached]:
         """Cancel calls by their ids or keys, and the calls of programs. Raises KvsError."""
-        was_waiting = False
+        reached = Reached.NOTHING
         self._ledger.note_changes(self._work.now)
         for name in names:
             if self._ledger.find(name, self._work.now) is None and is_program(name):
-                was_waiting |= yield from self.of_program(name, scope)
+                reached |= yield from self.of_program(name, scope)
             else:
-                was_waiting |= self._owner.cancel(name, scope, self._work.now)
+                reached |= self._cancel(name, scope)
                 yield 1
-        return was_waiting
+        return reached
 
-    def of_program(self, program: str, scope: Cancellation.Scope) -> Work[bool]:
+    def of_program(self, program: str, scope: Cancellation.Scope) -> Work[Reached]:
         """Raises KvsError, but only for the id of a program's jobs."""
         began_at = self._work.now
-        was_waiting = yield from self._in_table(program, scope, lambda call: True)
+        reached = yield from self._in_table(program, scope, lambda call: True)
         if program == detached(program):
-            was_waiting |= yield from self._shelved(program, scope)
+            reached |= yield from self._shelved(program, scope)
 
         def is_missed(call: Call) -> bool:
             """Between the slices, functions have made calls, and jobs have come from the disk."""
             return CANCEL not in call.marks and (call.header.depth > 0 or call.came_at <= began_at)
 
         if self._work.now > began_at:
-            was_waiting |= yield from self._in_table(program, scope, is_missed)
-        return was_waiting
+            reached |= yield from self._in_table(program, scope, is_missed)
+        return reached
+
+    def _cancel(self, name: str, scope: Cancellation.Scope) -> Reached:
+        call = self._owner.find(name)
+        if call is None or call.has_ended or call.header.is_step:
+            return Reached.NOTHING
+        return Reached.WAITING if self._owner.cancel(name, scope, self._work.now) else Reached.RUNNING
 
     def _in_table(
         self, program: str, scope: Cancellation.Scope, is_meant: Callable[[Call], bool]
-    ) -> Work[bool]:
+    ) -> Work[Reached]:
         """The latest call comes first. Otherwise later calls would take the executors of earlier ones, or
         fail for lack of their results."""
-        was_waiting, calls = False, [*self._owner.table.calls.values()]
+        reached, calls = Reached.NOTHING, [*self._owner.table.calls.values()]
         while calls:
             call = calls.pop()
             if (
@@ -60,16 +73,16 @@ class Cancelling:
                 and program_of(call.id) == program
                 and is_meant(call)
             ):
-                was_waiting |= self._owner.cancel(call.id, scope, self._work.now)
+                reached |= self._cancel(call.id, scope)
             yield 1
-        return was_waiting
+        return reached
 
-    def _shelved(self, program: str, scope: Cancellation.Scope) -> Work[bool]:
-        was_waiting, last = False, ""
+    def _shelved(self, program: str, scope: Cancellation.Scope) -> Work[Reached]:
+        reached, last = Reached.NOTHING, ""
         while ids := self._ledger.rows.shelved_of(program, last, SLICE):
             for id in ids:
                 if self._ledger.recall_id(id, self._work.now) is not None:
-                    was_waiting |= self._owner.cancel(id, scope, self._work.now)
+                    reached |= self._cancel(id, scope)
                 yield 2
             last = ids[-1]
-        return was_waiting
+        return reached

@@ -42,3 +42,6 @@ GIVEN_VALUES: Final = "given-values"
 """Is in the same reply if the group frees large arguments, and its executors read them from the store."""
 DURABLE: Final = "durable"
 """Is in the same reply if jobs and schedules outlive the group: `kvs.path` is set."""
+
+NONE_OPEN: Final = "none open"
+"""The `response_id` in the reply to a `Cancellation` that has found no call that waits or runs."""

@@ -1,0 +1,124 @@
+"""The commands `jobs`, `cancel` and `retry`, which select jobs with the same filters."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from ray_sched.cli.common import connect_to, host_option, keys_option
+from ray_sched.core.calls.programs import is_program
+from ray_sched.errors import RefusedError
+
+UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+
+
+def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> timedelta | None:
+    if text is None:
+        return None
+    parts = re.fullmatch(r"([0-9]{1,8}(?:\.[0-9]+)?) ?([a-z]+)", text)
+    if parts is None or parts[2] not in UNITS_S:
+        raise click.BadParameter("give a number and a unit, such as 90s, 15min, 2h or 7d")
+    return timedelta(seconds=float(parts[1]) * UNITS_S[parts[2]])
+
+
+def _filters(*states: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator that adds the filters."""
+    state = click.option("--state", type=click.Choice(states), help="Only the jobs in this state.")
+    function = click.option("--function", metavar="NAME", help="Only the jobs of this function or DAG.")
+    older_than = click.option(
+        "--older-than",
+        metavar="AGE",
+        callback=_age,
+        help="Only the jobs that were accepted longer ago than this, such as 15min, 2h or 7d.",
+    )
+    return lambda command: state(function(older_than(command)))
+
+
+def _check_either(ids: Sequence[str], filters: dict[str, Any]) -> None:
+    if bool(ids) == any(value is not None for value in filters.values()):
+        raise click.UsageError("give either ids, or some of --function, --state and --older-than")
+
+
+def _count(jobs: int) -> str:
+    return "1 job" if jobs == 1 else f"{jobs:,} jobs"
+
+
+def _for_each(ids: Sequence[str], act: Callable[[str], str]) -> None:
+    """Print what became of each id. If one is refused, go on, and exit with 1."""
+    exit_code = 0
+    for id in ids:
+        try:
+            click.echo(act(id))
+        except RefusedError as error:
+            click.echo(f"ray-sched: {error}", err=True)
+            exit_code = 1
+    sys.exit(exit_code)
+
+
+@click.command()
+@_filters("waiting", "running", "done", "failed", "cancelled")
+@host_option
+@keys_option
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
+def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
+    """List jobs, the oldest first. Times are local."""
+    from ray_sched.cli import job_lists
+
+    with connect_to(host, keys) as client:
+        for text in job_lists.of_jobs(client.iter_jobs(**filters), as_json):
+            click.echo(text)
+
+
+@click.command()
+@click.argument("ids", metavar="[ID...]", nargs=-1)
+@_filters("waiting", "running")
+@host_option
+@keys_option
+def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: Any) -> None:
+    """Cancel calls, all calls of a program, or the jobs that match filters, even those that run already.
+
+    ID is `future.id` in the program that made the call, its key, or the program's id in `ray-sched status`. A
+    running call ends with its executor's process, which is then restarted. If nothing matches that waits or
+    runs, the command exits with 1.
+    """
+    _check_either(ids, filters)
+    with connect_to(host, keys) as client:
+
+        def cancel_one(id: str) -> str:
+            has_waited = client.cancel_open(id)
+            is_over = has_waited and not is_program(id)
+            return f"{id} is cancelled." if is_over else f"{id} is being stopped, if it still runs."
+
+        if ids:
+            _for_each(ids, cancel_one)
+        states = [job.state for job in client.cancel(**filters)]
+    click.echo(f"Cancelled {_count(len(states))}.")
+    if running := states.count("running"):
+        click.echo(f"Still being stopped: {_count(running)}.")
+
+
+@click.command()
+@click.argument("ids", metavar="[ID...]", nargs=-1)
+@_filters("failed")
+@host_option
+@keys_option
+def retry(ids: Sequence[str], host: str | None, keys: Path | None, **filters: Any) -> None:
+    """Run failed jobs again, with their latest code and all their retries.
+
+    Give ids from `ray-sched jobs --state failed`, or filters. The command does not wait for the jobs. If no
+    failed job matches, it exits with 1.
+    """
+    _check_either(ids, filters)
+    with connect_to(host, keys) as client:
+        if ids:
+            _for_each(ids, lambda id: f"{client.retry(id).id} runs again.")
+        click.echo(f"Queued {_count(len(client.retry(**filters)))} again.")
+
+
+COMMANDS: Final = cancel, jobs, retry

@@ -1,0 +1,61 @@
+"""The filters with which `Client.jobs`, `cancel` and `retry` select jobs."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Any, TypedDict
+
+from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.wire import jobs_pb2 as pb
+from ray_sched.wire.codec import check_name
+
+
+class JobFilters(TypedDict, total=False):
+    state: str | None
+    function: Any
+    since: datetime | None
+    older_than: timedelta | None
+
+
+class Selection:
+    """Filters that are checked. The constructor raises BadMessageError."""
+
+    def __init__(
+        self,
+        *,
+        state: str | None = None,
+        function: Any = None,
+        since: datetime | None = None,
+        older_than: timedelta | None = None,
+    ) -> None:
+        if since is not None and (not isinstance(since, datetime) or since.utcoffset() is None):
+            raise BadMessageError(f"since = {since!r} is not allowed: give a datetime with a time zone")
+        if older_than is not None and (not isinstance(older_than, timedelta) or older_than < timedelta()):
+            raise BadMessageError(f"older_than = {older_than!r} is not allowed: give a positive timedelta")
+        name = function if isinstance(function, str) else getattr(function, "title", None)
+        self.state = None if state is None else check_name("a state", state)
+        self._function = None if function is None else check_name("a function", name)
+        self._since = None if since is None else since.timestamp()
+        self._accepted_before = math.inf if older_than is None else time.time() - older_than.total_seconds()
+
+    def message(self, state: str | None = None) -> pb.ListJobs:
+        """Return what the scheduler selects by. `is_old_enough` is left to the client."""
+        return pb.ListJobs(state=state or self.state, function=self._function, since=self._since)
+
+    def is_old_enough(self, job: pb.Job) -> bool:
+        return job.accepted_at < self._accepted_before
+
+    def no_match(self, which: str) -> RefusedError:
+        of_function = f" of {self._function!r}" if self._function else ""
+        return RefusedError(f"no job{of_function} matches that {which}: `ray-sched jobs` lists all of them")
+
+
+def has_filters(id: str | None, filters: Mapping[str, Any]) -> bool:
+    """Raise BadMessageError unless there is either an id or a filter. None must not select all jobs."""
+    is_filtered = any(value is not None for value in filters.values())
+    if is_filtered == (id is not None):
+        raise BadMessageError(f"give either an id, or some of {', '.join(JobFilters.__annotations__)}")
+    return is_filtered
