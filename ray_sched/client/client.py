@@ -16,7 +16,7 @@ from ray_sched.client.calls import dask_graphs
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
-from ray_sched.client.functions import RemoteFunction, applying, plain
+from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job, Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
@@ -414,7 +414,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             name,
             by_function(name, args),
             continuation,
-            options=DEFAULTS.of_dag(options),
+            options=with_handler(self, DEFAULTS.of_dag(options)),
             output_key=output_key or "",
             consistency=consistency,
             client_id=client_id or "",

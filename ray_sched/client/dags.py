@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Ty
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
-from ray_sched.client.functions import bind, header_for_schedule
+from ray_sched.client.functions import bind, header_for_schedule, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import DagFunction, build_dag_call
@@ -243,7 +243,7 @@ class RemoteDag(Generic[P, R]):
         values, name, needs = self._values(args, keywords), self.name, ArgumentDependencies()
         self._check_lasts(math.inf)
         call = build_dag_call(name, self._arguments(values), needs, None, cb.DagCall(), False)
-        header = header_for_schedule(name, self._options, needs)
+        header = header_for_schedule(client, name, self._options, needs)
         header.is_dag = True
         return header, call.SerializeToString()
 
@@ -278,7 +278,7 @@ class RemoteDag(Generic[P, R]):
         return self._client.calls.call_dag(
             registration.name,
             self._arguments(values),
-            options=options,
+            options=with_handler(self._client, options),
             timeout_s=self._client.timeout_or_default(None),
             register=registration.register,
             enqueues=enqueues,

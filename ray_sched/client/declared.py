@@ -48,7 +48,7 @@ from ray_sched.code.around import with_around
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
 from ray_sched.code.served import Served, with_settings
-from ray_sched.core.catalog.registry import FUNCTIONS
+from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, RefusedError, TimedOutError
 from ray_sched.runtime import nesting
@@ -164,6 +164,9 @@ def function(function: Any = None, /, **options: Any) -> Any:
     around = options.pop("around", None)
     changes: Any = {name: value for name, value in options.items() if name in Changes.__annotations__}
     settings = {name: value for name, value in options.items() if name in FunctionOptions.__annotations__}
+    handler = changes.get("on_failure")
+    if callable(handler) and not isinstance(handler, RemoteFunction):
+        handler = changes["on_failure"] = _declared_handler(handler)
     of_calls = DEFAULTS.changed(changes) if changes else DEFAULTS
     check_consistency(settings.get("consistency", "normal"))
 
@@ -173,6 +176,11 @@ def function(function: Any = None, /, **options: Any) -> Any:
             raise BadMessageError(f"{decorated!r} is a remote function already: use its method `options`")
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
+        if name is not None and isinstance(handler, RemoteFunction) and not _has_name(handler):
+            raise BadMessageError(
+                f"function {name!r} outlives this program, so its on_failure needs a name, too: define "
+                f"{handler.title!r} at the top of a module, or give it name="
+            )
         imported_at = time.time() if name in _names else max(_BEGAN_AT, _start_of(os.getpid()))
         _names.add(name)
         code = with_settings(with_around(decorated, around), **of_code)
@@ -182,6 +190,18 @@ def function(function: Any = None, /, **options: Any) -> Any:
         return DeclaredFunction(declaration)
 
     return declare if function is None else declare(function)
+
+
+@functools.cache
+def _declared_handler(handler: Callable[..., Any]) -> RemoteFunction[..., Any]:
+    """Functions may share a handler. A second declaration would count as a reload of its module."""
+    return function(handler)
+
+
+def _has_name(remote: RemoteFunction[..., Any]) -> bool:
+    if isinstance(remote, DeclaredFunction):
+        return remote._declaration.name is not None
+    return not is_private(remote.name)
 
 
 def _name_of(function: Any) -> str | None:
@@ -221,6 +241,9 @@ class DeclaredFunction(RemoteFunction[P, R]):
         client = client if isinstance(client, Client) else _default_client()
         remote: RemoteFunction[P, R] = self._declaration.remote(client)
         return remote if remote._options is self._options else remote.with_options(self._options)
+
+    def _handler_name(self) -> str:
+        return self._declaration.name or self.name  # a release reads it without a client
 
     def for_dag(self, client: Session) -> RemoteFunction[P, R]:
         name = self._declaration.name
@@ -331,6 +354,8 @@ class _Declaration:
         if before is not None and before.is_current():
             return before
         imported_at = self._imported_at if nesting.home is None else _imported_by_program(client)
+        if self.name is not None and isinstance(handler := self.options.on_failure, DeclaredFunction):
+            handler._declaration._bind(client)  # callers by name do not register it
         is_deployed = self.name is not None and _is_deployed(client, self.name)
         if self.name is None or (imported_at is None and not is_deployed):
             private = {**self.settings, "name": None}

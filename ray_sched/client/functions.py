@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
+from ray_sched.client.calls.option_values import Handler
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import build_arguments, check_consistency
@@ -95,13 +96,35 @@ def bind(name: str, signature: inspect.Signature, args: Any, keywords: Any) -> i
         raise TypeError(f"{name}() {error}") from None
 
 
-def header_for_schedule(name: str, options: Options, needs: ArgumentDependencies) -> pb.CallHeader:
+def with_handler(client: Any, options: Options) -> Options:
+    """Return the options with a registered function as `on_failure`, or with none if no job can follow.
+
+    The job's own `Client` registers it, so that it lasts as long as the job. Raises as `enqueue`.
+    """
+    handler = options.on_failure
+    if handler is None or isinstance(handler, Handler):
+        return options
+    if not options.detached and options.key is None:  # a job may join a call with a key
+        return replace(options, on_failure=None)
+    if isinstance(handler, str):
+        client.check_function(handler, None)
+        return options
+    remote = client._remote(handler)
+    if not isinstance(remote, RemoteFunction):
+        raise BadMessageError(f"on_failure is {handler!r}: give a function, which may call that")
+    remote._registered()
+    return replace(options, on_failure=remote.as_handler())
+
+
+def header_for_schedule(
+    client: Session, name: str, options: Options, needs: ArgumentDependencies
+) -> pb.CallHeader:
     """Return the header of a schedule's jobs. Raises BadMessageError."""
     if options.key is not None or options.is_delayed:
         raise BadMessageError(f"{title(name)!r}: the jobs of a schedule take neither key, delay_s nor at")
     if needs.futures:
         raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
-    return pb.CallHeader(name=name, options=options.of_job.message())
+    return pb.CallHeader(name=name, options=with_handler(client, options.of_job).message())
 
 
 class RemoteFunction(HasFunction, Generic[P, R]):
@@ -239,7 +262,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 name,
                 args,
                 keywords,
-                options=remote._with_fingerprint(remote._options.of_job),
+                options=remote._for_call(remote._options.of_job),
                 consistency=remote._consistency,
                 timeout_s=client.timeout_or_default(None),
                 in_position=in_position,
@@ -255,12 +278,27 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         arguments = build_arguments(
             f"function {title(name)!r}", name, args, keywords, needs, False, in_position
         )
-        header = header_for_schedule(name, remote._options, needs)
+        header = header_for_schedule(client, name, remote._options, needs)
         header.consistency = check_consistency(remote._consistency)
         return header, arguments.SerializeToString()
 
-    def _with_fingerprint(self, options: Options) -> Options:
-        """Add what a key needs to tell this function from others. It has to be registered."""
+    def as_handler(self) -> Handler:
+        """Return the function as another one's `on_failure`. Not for users."""
+        try:
+            self._in_position([None], {})
+        except TypeError as error:
+            raise BadMessageError(f"on_failure gets one argument, the failed job: {error}") from None
+        return Handler(
+            self._handler_name(), replace(self._options, on_failure=None).message().SerializeToString()
+        )
+
+    def _handler_name(self) -> str:
+        return self.name
+
+    def _for_call(self, options: Options) -> Options:
+        """Add the handler, and what a key needs to tell this registered function from others."""
+        if options.on_failure is not None:
+            options = with_handler(self._client, options)
         if options.key is None or not isinstance(self._name, Registration):
             return options
         return replace(options, fingerprint=self._name.fingerprint)
@@ -323,7 +361,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             name,
             args,
             keywords,
-            options=self._with_fingerprint(self._options),
+            options=self._for_call(self._options),
             response_key=response_key,
             consistency=consistency or self._consistency,
             timeout_s=client.timeout_or_default(timeout_s),
@@ -343,9 +381,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         if isinstance(self._name, str):
             return self
         name, body = self._name.for_call() if is_brief else (self._name.register(), b"")
-        options = self._options
-        if options.key is not None:
-            options = replace(options, fingerprint=self._name.fingerprint)
+        options = self._for_call(self._options)
         fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
         fixed._body, fixed._register = body, self._register
         return fixed

@@ -384,6 +384,11 @@ def job_in(job: pb.Job) -> Job:
     )
 
 
+def unpickle_job(message: bytes) -> Job:
+    """Stored jobs refer to this function by its name: see `core/jobs/failure_jobs.py`."""
+    return job_in(parse(pb.Job, message))
+
+
 def _schedule(schedule: pb.Schedule) -> Schedule:
     return Schedule(
         name=schedule.name,

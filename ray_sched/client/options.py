@@ -7,12 +7,13 @@ keywords, the actor handle, the names that a group announces and the manual's ta
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
-from ray_sched.client.calls.option_values import Errors, Flag, Name, Number, Span, Time, Values
+from ray_sched.client.calls.option_values import Errors, Flag, Handlers, Name, Number, Span, Time, Values
 from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
@@ -58,6 +59,7 @@ class Changes(TypedDict, total=False):
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     retry_delay_s: float | tuple[float, float] | None
+    on_failure: Callable[..., Any] | str | None
     time_limit_s: float | None
     priority: int
     key: str | None
@@ -100,6 +102,14 @@ class Options:
         "The seconds of the first pause between attempts, or those of the first and the longest. The pauses "
         "[double, and vary](#pauses-between-attempts). Default: from about 0.1 s to 10 s, for a job to an "
         "hour.",
+    )
+    on_failure: Any = _option(  # noqa: RUF009  # it returns a field
+        None,
+        Handlers(),
+        "on_failure",
+        Where.BY_NAME,
+        "A function that gets the record of a job that has "
+        "[failed for good](jobs.md#after-the-last-attempt), in a job of its own. Other calls ignore it.",
     )
     time_limit_s: float | None = _option(
         None,
@@ -225,10 +235,11 @@ class Options:
     def of_function(cls, stored: bytes) -> Options:
         """Return what callers by name take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
         message = parse(pb.CallOptions, stored)
+        present = {each.name: value for each, value in message.ListFields()}
         given: dict[str, Any] = {}
         for name, option in options_in(Where.BY_NAME).items():
-            if value := getattr(message, option.wire_name):
-                given[name] = option.values.from_wire(value)
+            if option.wire_name in present:
+                given[name] = option.values.from_wire(present[option.wire_name])
         return cls(**given)
 
     def message(self) -> pb.CallOptions:

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.client import Client
-from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.functions import RemoteFunction, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS
@@ -181,7 +181,7 @@ class HandleMethods:
             self._client.calls.call_dag,
             name,
             by_function(name, args),
-            options=DEFAULTS.of_dag(options),
+            options=with_handler(self._client, DEFAULTS.of_dag(options)),
             timeout_s=self._client.timeout_or_default(None),
         )
         return await self._send(send, timeout_s)

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.errors import KvsError
@@ -262,8 +263,7 @@ class JobFile:
                 writer.execute("INSERT OR REPLACE INTO job_stamp VALUES (0, ?, ?)", (start, commits + 1))
             if changes.removed:
                 writer.executemany("DELETE FROM jobs WHERE id = ?", [(id,) for id in changes.removed])
-            for rows in _chunks(changes.rows, ROWS_AT_ONCE):
-                writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
+            _write_rows(writer, changes)
             for name, row in changes.schedules.items():
                 if row is None:
                     writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
@@ -383,6 +383,17 @@ _EXPIRED: Final = (
     "SELECT number FROM jobs WHERE expires_at > 0 AND expires_at <= ?1 "
     f"AND (key_scope = '' OR ended_at + {REMEMBERED_S} <= ?1)"
 )
+
+
+def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
+    """Write the rows of a commit, and the jobs that follow new failures."""
+    failed = f"SELECT {_COLUMNS} FROM jobs WHERE id = ? AND +state = 'failed'"
+    failing = [id for id in changes.after_failures if not writer.execute(failed, (id,)).fetchall()]
+    for rows in _chunks(changes.rows, ROWS_AT_ONCE):
+        writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
+    for id in failing:
+        [fields] = writer.execute(failed, (id,))  # with the times that only the earlier row had
+        writer.execute(_upsert(1), failure_job(Row._make(fields), changes.after_failures[id]))
 
 
 def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:

@@ -265,7 +265,7 @@ class JobHandler:
 
         def page(unix_s: float) -> pb.JobPage:
             found, next_page = self.file.page(request, unix_s)
-            return pb.JobPage(jobs=map(_listed, found), next_page=next_page)
+            return pb.JobPage(jobs=map(rows.listed_job, found), next_page=next_page)
 
         def reply(result: Future[pb.JobPage], now: float) -> None:
             error = _error_of(result)
@@ -401,14 +401,3 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
         return error
     log.error("work on the file of jobs has failed", exc_info=error)  # a bug
     return KvsError(f"the file of jobs cannot be used: {error!r}")
-
-
-def _listed(row: rows.Row) -> pb.Job:
-    try:
-        error = parse(cb.Value, row.answer).error
-    except BadMessageError:
-        error = cb.RemoteError()
-    fields = {name: getattr(row, name) for name in pb.Job.DESCRIPTOR.fields_by_name if name in row._fields}
-    return pb.Job(
-        **fields | {"traceback": error.traceback, "arguments": error.arguments, "prints": error.prints}
-    )

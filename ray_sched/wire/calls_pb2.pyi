@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CallOptions(_message.Message):
-    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "max_waiting")
+    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "on_failure", "max_waiting")
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     RETRY_ON_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +21,7 @@ class CallOptions(_message.Message):
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     LOCK_FIELD_NUMBER: _ClassVar[int]
     RETRY_DELAY_S_FIELD_NUMBER: _ClassVar[int]
+    ON_FAILURE_FIELD_NUMBER: _ClassVar[int]
     MAX_WAITING_FIELD_NUMBER: _ClassVar[int]
     retries: int
     retry_on: _containers.RepeatedScalarFieldContainer[str]
@@ -34,8 +35,17 @@ class CallOptions(_message.Message):
     limit: str
     lock: str
     retry_delay_s: _containers.RepeatedScalarFieldContainer[float]
+    on_failure: FailureHandler
     max_waiting: int
-    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., max_waiting: _Optional[int] = ...) -> None: ...
+    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., on_failure: _Optional[_Union[FailureHandler, _Mapping]] = ..., max_waiting: _Optional[int] = ...) -> None: ...
+
+class FailureHandler(_message.Message):
+    __slots__ = ("function", "options")
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    function: str
+    options: CallOptions
+    def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
     __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "step", "schedule", "request_id")

@@ -5,7 +5,9 @@ from __future__ import annotations
 import abc
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255
 """Characters of a name in an HTTP request."""
@@ -134,3 +136,28 @@ class Errors(Values):
         """Return stand-ins: only the names are sent, and their modules must not be imported here."""
         names = (name.partition(":") for name in value if name != _NO_ERRORS)
         return tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
+
+
+class Handler(NamedTuple):
+    """A function for `on_failure`, as the group knows it."""
+
+    name: str
+    options: bytes = b""
+    """Serialized `CallOptions`."""
+
+
+class Handlers(Values):
+    """A remote function makes a `Handler` of itself. For a Python function see `functions.with_handler`."""
+
+    advice = "give a function that takes the failed job, or the name of a registered one"
+
+    def allows(self, value: Any) -> bool:
+        return callable(value) or (isinstance(value, (str, Handler)) and value != "")
+
+    def to_wire(self, value: Any) -> Any:
+        if not isinstance(value, Handler):
+            value = Handler(value) if isinstance(value, str) else value.as_handler()
+        return pb.FailureHandler(function=value.name, options=pb.CallOptions.FromString(value.options))
+
+    def from_wire(self, value: Any) -> Any:
+        return Handler(value.function, value.options.SerializeToString())

@@ -218,11 +218,14 @@ class Ledger:
         for call, row in self._writing.items():
             for key in self.owner.given.keys_of(call):
                 self._written.given[key, row.id] = bool(row.arguments)
+            if row.state == states.FAILED and row.is_job and call.header.options.on_failure.function:
+                self._written.after_failures[row.id] = call.header.options.on_failure
         self.number += 1
         return self._written
 
     def on_committed(self, now: float) -> None:
         self.note_changes(now)
+        self._has_more |= bool(self._written.after_failures)
         written, self._writing, self._written = self._writing, {}, Commit()
         for call, row in written.items():
             self.unconfirmed.discard(call)

@@ -11,7 +11,11 @@ from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.placement.rules import LimitSettings, Start
 from ray_sched.core.stats.tallies import MinuteRow
+from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import jobs_pb2
+from ray_sched.wire.codec import parse
 
 WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
 STATE_AFTER: Final[dict[int, str]] = {pb.Outcome.DONE: SUCCEEDED, pb.Outcome.CANCELLED: CANCELLED}
@@ -74,6 +78,8 @@ class Commit:
     """Ids whose rows are deleted before `rows` are written."""
     rows: list[Row] = field(default_factory=list)
     """New ones are in the order of their acceptance."""
+    after_failures: dict[str, pb.FailureHandler] = field(default_factory=dict)
+    """By the ids of failed jobs among `rows`. Each gets a `failure_job`, unless it had failed before."""
     schedules: dict[str, ScheduleRow | None] = field(default_factory=dict)
     """By name; None for one that is removed."""
     uses: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -111,3 +117,16 @@ class Rows(Protocol):
 
     def starts(self) -> list[Start]:
         """Return those that may still count against a rate."""
+
+
+def listed_job(row: Row) -> jobs_pb2.Job:
+    try:
+        error = parse(cb.Value, row.answer).error
+    except BadMessageError:
+        error = cb.RemoteError()
+    fields = {
+        name: getattr(row, name) for name in jobs_pb2.Job.DESCRIPTOR.fields_by_name if name in row._fields
+    }
+    return jobs_pb2.Job(
+        **fields | {"traceback": error.traceback, "arguments": error.arguments, "prints": error.prints}
+    )

@@ -19,7 +19,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
-from ray_sched.core.owner.option_checks import check_options
+from ray_sched.core.owner.option_checks import check_options, limits_in
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import jobs_pb2
@@ -60,8 +60,8 @@ class Schedules:
         if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
             raise BadMessageError("the jobs of a schedule can have no key, delay, stream or files")
         check_options(options)
-        if options.limit:
-            self._ledger.owner.rules.limit_named(options.limit)
+        for limit in limits_in(options):
+            self._ledger.owner.rules.limit_named(limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
             raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
         times = Cron(cron, timezone)

@@ -21,6 +21,7 @@ from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
 from ray_sched.core.owner.given import GivenValues, given_in
 from ray_sched.core.owner.mode import STOPS, GroupMode
+from ray_sched.core.owner.option_checks import limits_in
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.placement.rules import Rules
@@ -201,8 +202,8 @@ class Accepting:
     def _check(self, header: Header, now: float) -> None:
         """Raises RaySchedError."""
         self._dispatcher.check(header, now)
-        if header.limit:
-            self._rules.limit_named(header.limit)
+        for limit in limits_in(header.options) if header.is_followed else ():
+            self._rules.limit_named(limit)
         if header.is_ruled and header.is_continued:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
 

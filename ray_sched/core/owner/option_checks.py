@@ -20,6 +20,13 @@ def check_options(options: pb.CallOptions) -> None:
     pauses_s = [*options.retry_delay_s]
     if len(pauses_s) > 2 or not all(map(is_delay, pauses_s)) or pauses_s != sorted(pauses_s):
         raise BadMessageError("retry_delay_s has the first pause, and then the longest: 0 to 100 years each")
+    if options.HasField("on_failure"):
+        check_options(options.on_failure.options)
+
+
+def limits_in(options: pb.CallOptions) -> list[str]:
+    """Return the names of the limits that have to exist for a call."""
+    return [name for name in (options.limit, options.on_failure.options.limit) if name]
 
 
 def is_delay(seconds: float) -> bool:

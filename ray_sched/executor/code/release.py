@@ -34,6 +34,7 @@ from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
+from ray_sched.wire.calls_pb2 import CallOptions
 
 SHORTEST_SECRET = 4
 """Shorter values of variables stay in errors, because they look like line numbers and parts of code."""
@@ -116,6 +117,12 @@ class LoadedRelease:
             raise DeployError(f"no function has the decorator @ray_sched.function in {', '.join(modules)}")
         for name, each in own.items():
             self._check_kind(name, each)
+            handler = CallOptions.FromString(each.options).on_failure.function
+            if handler in collected and handler not in own:
+                raise DeployError(
+                    f"function {name!r} has the on_failure {handler!r}: deploy the module "
+                    f"{collected[handler].module}, too. For a function of another app, give its name."
+                )
         declarations.deployed = frozenset(own)
         return own
 

@@ -15,7 +15,8 @@ from ray_sched.code import declarations
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.run.calling import call, call_batch
-from ray_sched.wire.apps_pb2 import ReleaseSettings
+from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
+from ray_sched.wire.calls_pb2 import CallOptions
 
 TASKS = """
 import contextlib, functools
@@ -78,3 +79,16 @@ def test_the_context_of_the_app_is_entered_once_for_each_attempt(load: Load) -> 
 def test_a_wrong_around_fails_the_release(load: Load, name: str, error: str) -> None:
     functions, phase = load(TASKS, around=f"released:{name}")
     assert not functions and error in phase.error
+
+
+def test_a_handler_of_failures_belongs_to_the_release(load: Load) -> None:
+    source = "import ray_sched\ndef alert(job): ...\n@ray_sched.function(on_failure=alert)\ndef work(): ..."
+    functions, phase = load(source)
+    assert functions.keys() == {"released.alert", "released.work"}
+    options = CallOptions.FromString(DeployedFunction.FromString(phase.functions[-1]).options)
+    assert options.on_failure.function == "released.alert"
+
+
+def test_a_handler_outside_of_the_modules_fails_the_release(load: Load) -> None:
+    _, phase = load("import pprint, ray_sched\n@ray_sched.function(on_failure=pprint.pp)\ndef work(): ...")
+    assert "deploy the module pprint, too" in phase.error

@@ -1,0 +1,54 @@
+"""The option `on_failure`: a job that has failed for good makes another job, which gets its record.
+
+That job begins as a shelved row, in the commit that first has the failure. So it exists exactly if the
+failure does, whatever is killed and when. It has no `on_failure` itself, so there is no chain.
+"""
+
+from __future__ import annotations
+
+import pickle
+from typing import Final
+
+from ray_sched.core.jobs.rows import WAITING, Row, listed_job
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+
+_NOT_INHERITED: Final = "on_failure", "key", "delay_s", "at_unix_s"
+_MAKE_JOB: Final = pickle.PROTO + b"\x04" + pickle.GLOBAL + b"ray_sched.client.jobs\nunpickle_job\n"
+"""The start of a pickle. It is written by hand, because the class `Job` belongs to the client."""
+
+
+def failure_job(failed: Row, handler: pb.FailureHandler) -> Row:
+    """Return the row of the job that follows a failed one. Each failure of an id gives another id."""
+    header = pb.CallHeader(name=handler.function, options=handler.options)
+    for name in _NOT_INHERITED:
+        header.options.ClearField(name)
+    header.options.detached = True
+    return Row(
+        id=f"{failed.id}-failed-{failed.ended_at * 1e6:.0f}",
+        is_job=True,
+        function=handler.function,
+        program=failed.program,
+        schedule="",
+        key="",
+        key_scope="",
+        state=WAITING,
+        attempts=0,
+        accepted_at=failed.ended_at,
+        due_at=failed.ended_at,
+        started_at=0.0,
+        ended_at=0.0,
+        expires_at=0.0,
+        is_shelved=True,
+        error="",
+        answer=b"",
+        inputs=b"",
+        header=header.SerializeToString(),
+        arguments=cb.Arguments(values=[cb.Value(body=_pickled(failed))]).SerializeToString(),
+    )
+
+
+def _pickled(row: Row) -> bytes:
+    message = listed_job(row).SerializeToString()
+    argument = pickle.BINBYTES + len(message).to_bytes(4, "little") + message
+    return _MAKE_JOB + argument + pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
