@@ -35,7 +35,7 @@ M = TypeVar("M", bound=Message)
 STATES: Final = ("waiting", "running", "done", "failed", "cancelled")
 IDS_AT_ONCE: Final = 500
 """In one request. The scheduler answers others in between."""
-WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0}
+WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0}
 
 
 @dataclass(frozen=True)
@@ -325,7 +325,8 @@ class Jobs(StoredValues):
         Args:
             name: The name of the limit.
             concurrency: How many of these calls may run at once.
-            rate: How many attempts may begin in any second, minute or hour: "5/s", "100/min" or "1000/h".
+            rate: How many attempts may begin in any second, minute, hour or 24 hours: "5/s", "100/min",
+                "1000/h" or "10000/day".
 
         Raises:
             BadMessageError: Neither is given, or a value is not allowed.
@@ -356,10 +357,12 @@ def _limit(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
         raise BadMessageError(f"concurrency = {concurrency!r} is not allowed: give a whole number from 1 on")
     if rate is None:
         return pb.SetLimit(name=name, concurrency=concurrency)
-    parts = re.fullmatch(r" *([1-9][0-9]{0,8}) */ *(s|min|h) *", rate) if isinstance(rate, str) else None
+    parts = (
+        re.fullmatch(r" *([1-9][0-9]{0,8}) */ *(s|min|h|d|day) *", rate) if isinstance(rate, str) else None
+    )
     if parts is None:
         raise BadMessageError(
-            f'rate = {rate!r} is not allowed: give a whole number per s, min or h, such as "100/min"'
+            f'rate = {rate!r} is not allowed: give a whole number per s, min, h or day, such as "100/min"'
         )
     return pb.SetLimit(name=name, concurrency=concurrency, rate=int(parts[1]), window_s=WINDOWS_S[parts[2]])
 

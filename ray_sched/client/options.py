@@ -63,6 +63,7 @@ class Changes(TypedDict, total=False):
     time_limit_s: float | None
     priority: int
     key: str | None
+    key_ttl_s: float | None
     detached: bool
     executor: str | None
     delay_s: float | None
@@ -130,11 +131,19 @@ class Options:
         Name(),
         "key",
         Where.NOWHERE,
-        "Calls of a function with the same key run once and share the result, or the error, for an hour. The "
-        "arguments must be the same, and [so must the function](#keys). A cancelled call frees its key.",
+        "Calls of a function with the same key run once and share the result, or the error. The arguments "
+        "must be the same, and [so must the function](#keys). A cancelled call frees its key.",
     )
     fingerprint: str = ""
     """With `key`: what the function does (see `uploads/fingerprints.py`). Not for users."""
+    key_ttl_s: float | None = _option(
+        None,
+        _SECONDS,
+        "key_ttl_s",
+        Where.HTTP | Where.BY_NAME,
+        "The seconds for which a key stays taken after its call has ended. With 0, it is "
+        "[free when the call starts](#how-long-a-key-lasts). Default: an hour.",
+    )
     detached: bool = _option(
         False,
         Flag(),

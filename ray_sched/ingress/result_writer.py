@@ -107,7 +107,7 @@ class ResultWriter:
             try:
                 request = self._kvs.put_many_future(
                     {write.key: lattice for write, lattice, _ in entries},
-                    self._ttl_s if write.expires else 0,
+                    write.ttl_s(self._ttl_s),
                     replaces=replaces,
                 )
             except KvsError as error:  # for example, a key is too long
@@ -127,7 +127,7 @@ class ResultWriter:
             if (
                 size > PART_BYTES
                 or write.key in entries
-                or (write.expires, replaces) != (first[0].expires, first[2])
+                or (write.ttl_s(self._ttl_s), replaces) != (first[0].ttl_s(self._ttl_s), first[2])
             ):
                 break
             entries[write.key] = unsent.popleft()

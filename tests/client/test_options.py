@@ -75,7 +75,7 @@ def test_each_option_has_a_type_and_a_field_of_the_message() -> None:
 
 def test_callers_by_name_get_the_options_that_are_declared_for_them() -> None:
     kept: Any = {"retries": 2, "time_limit_s": 0.5, "priority": -3, "limit": "a", "lock": "b"}
-    kept |= {"retry_delay_s": (0, 5), "on_failure": "alert"}
+    kept |= {"retry_delay_s": (0, 5), "on_failure": "alert", "key_ttl_s": 0}
     stored = Options(**kept, retry_on=(KeyError,), key="k", executor="gpu", delay_s=1).message()
     found = Options.of_function(stored.SerializeToString())
     assert found.message() == Options(**kept, retry_on=(KeyError,)).message()

@@ -14,6 +14,7 @@ from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.runtime import nesting
+from ray_sched.wire.jobs_pb2 import SetLimit
 from tests.control.in_process import group
 from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
@@ -115,3 +116,24 @@ def test_a_handler_that_cannot_work_is_refused_at_once(client: Any) -> None:
     with pytest.raises(ray_sched.BadMessageError, match="its on_failure needs a name, too"):
         ray_sched.function(divide, name="named", on_failure=lambda job: None)
     assert remote.options(on_failure="misspelled")(1).result(WAIT_S) == 1  # it is no job
+
+
+def count_down(number: int) -> str | None:
+    remote = ray_sched.connect(HOST).function("count_down").options(key="chain", key_ttl_s=0)
+    return remote.enqueue(number - 1).id if number else None
+
+
+def test_a_job_that_enqueues_itself_under_its_key_goes_on(client: Any) -> None:
+    ids = [client.function(count_down, name="count_down").options(key="chain", key_ttl_s=0).enqueue(3).id]
+    while (following := client.future(ids[-1]).result(WAIT_S)) is not None:
+        assert following not in ids
+        ids.append(following)
+    assert len(ids) == 4
+
+
+def test_a_rate_for_a_day(client: Any) -> None:
+    client.limit("daily", rate="1/day")
+    limited = client.function(abs).options(limit="daily")
+    assert limited.enqueue(-1).result(WAIT_S) == 1
+    assert client.cancel(limited.enqueue(-2).id)
+    assert SetLimit.FromString(client.calls.renewals.limits["daily"]).window_s == 86_400

@@ -311,7 +311,7 @@ class Blobs:
             self._order(blob.asked, pb.BlobOrders(keep=[blob.name]))
             return
         write, ref = blob.write, cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
-        ttl_s = self._result_ttl_s if write.expires else 0
+        ttl_s = write.ttl_s(self._result_ttl_s)
         order = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
         self._order(blob.asked, pb.BlobOrders(writes=[order]))
 

@@ -108,6 +108,8 @@ class Header:
         """Whether the caller may read the result from the store. Then it is stored before it is answered."""
         self.is_kept = bool(options.key or options.detached)
         """Whether other programs may ask for the result."""
+        self.least_kept_s = options.key_ttl_s if options.key else 0.0
+        """Its row and its result are kept for at least as long as the key that its caller has asked for."""
         self.is_job = options.detached and not self.is_step
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)

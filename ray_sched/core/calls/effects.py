@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,6 +27,12 @@ class Write(NamedTuple):
     """Makes a causal value of a plain one: the name in its vector clock."""
     early_answer: bytes | None = None
     """What the caller of an open call gets after this write: see `Results.deliver_sink`."""
+
+    def ttl_s(self, usual_s: int) -> int:
+        """Return for how long the store keeps it; 0 is for ever."""
+        if not self.expires or not usual_s:
+            return 0
+        return usual_s if self.call is None else max(usual_s, math.ceil(self.call.header.least_kept_s))
 
 
 @dataclass(slots=True)

@@ -1,17 +1,20 @@
 """Which call has a key: calls with the same function and key run once, and share the result.
 
-A key belongs to its call while that is open, and for an hour after its end. It is free again at once if
-the call was cancelled or could not run, also because an input has failed. Keys are an index of the table, so
-they outlive the Ingress. The rows of `core/jobs` let them outlive the group.
+A key belongs to its call while that is open, and for `key_ttl_s` after its end. If that is 0, the call has it
+only while it waits for its first attempt. A key is free again at once if the call was cancelled or could not
+run, also because an input has failed. Keys are an index of the table, so they outlive the Ingress. The rows
+of `core/jobs` let them outlive the group, and have those that last for more than an hour.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import heapq
+import itertools
 from typing import Final
 
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.holds import Holds
+from ray_sched.core.calls.states import RunsSteps, Sent
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms
@@ -19,6 +22,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 REMEMBERED_S: Final = 3600.0
+"""The default of `key_ttl_s`, and the longest time that an ended call stays in memory for its key."""
 MAX_REMEMBERED: Final = 1_000_000
 
 
@@ -31,8 +35,9 @@ class CallKeys:
         """By what the function does, and the key."""
         self.latest: dict[str, Call] = {}
         """By the key alone."""
-        self._ended: OrderedDict[Call, float] = OrderedDict()
-        """With the times of their ends."""
+        self._ended: list[tuple[float, int, Call]] = []
+        """A heap, by the times at which they lose their keys."""
+        self._serials = itertools.count()
 
     def holder(self, header: Header) -> Call | None:
         """Return the call that has a header's key.
@@ -40,7 +45,7 @@ class CallKeys:
         Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys,
         UnknownInputError if the caller has to send the call in another form: see `client/calls/keyed.py`.
         """
-        call = self._calls.get(identity(header))
+        call = self._holder(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
         if call is not None:
@@ -64,37 +69,52 @@ class CallKeys:
         self._calls[identity(call.header)] = self.latest[call.header.key] = call
         call.add_holder(Holder.KEY)
 
+    def _holder(self, header: Header) -> Call | None:
+        call = self._calls.get(identity(header))
+        return None if call is None or _is_freed_by_start(call) else call
+
     def has(self, call: Call) -> bool:
-        return self._calls.get(identity(call.header)) is call
+        return self._holder(call.header) is call
 
     def is_taken(self, header: Header) -> bool:
-        return identity(header) in self._calls
+        return self._holder(header) is not None
 
     def on_ended(self, call: Call) -> None:
-        if _has_failed_with_input(call):
+        if _has_failed_with_input(call) or _is_freed_by_start(call):
             self.remove(call, call.changed_at)
         elif self.has(call):
-            self._ended[call] = call.changed_at
+            until = call.changed_at + min(ttl_s(call.header), REMEMBERED_S)
+            heapq.heappush(self._ended, (until, next(self._serials), call))
 
     def remove(self, call: Call, now: float) -> None:
         """Free a call's key, if it has one."""
-        if self.has(call):
+        if self._calls.get(identity(call.header)) is call:
             self._remove(call)
             self._holds.release([call], Holder.KEY, now)
 
     def _remove(self, call: Call) -> None:
         del self._calls[identity(call.header)]
-        self._ended.pop(call, None)
         if self.latest.get(call.header.key) is call:
             del self.latest[call.header.key]
 
     def expire(self, now: float) -> None:
-        """Free the keys whose time is over, in the order in which their calls ended."""
-        while self._ended:
-            call, ended_at = next(iter(self._ended.items()))
-            if ended_at >= now - REMEMBERED_S:
-                break
-            self.remove(call, now)
+        """Free the keys whose time is over."""
+        while self._ended and self._ended[0][0] < now:
+            call = heapq.heappop(self._ended)[2]
+            if call.is_over:  # or its lost result is being made again
+                self.remove(call, now)
+
+
+def ttl_s(header: Header) -> float:
+    """Return for how long a call keeps its key after its end."""
+    return header.options.key_ttl_s if header.options.HasField("key_ttl_s") else REMEMBERED_S
+
+
+def _is_freed_by_start(call: Call) -> bool:
+    """A call that its executor returns has not started. It has its key again, unless another one has that."""
+    if ttl_s(call.header):
+        return False
+    return bool(call.failures) or call.is_over or isinstance(call.state, (Sent, RunsSteps))
 
 
 def other_arguments(header: Header) -> BadMessageError:

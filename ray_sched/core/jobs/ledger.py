@@ -319,7 +319,7 @@ class Ledger:
     def _kept_s(self, header: Header, state: str) -> float:
         config = self._config
         listed_s = config.scheduler.failed_job_ttl_s if state == states.FAILED else config.kvs.result_ttl_s
-        return listed_s if header.is_job else keys.REMEMBERED_S
+        return max(listed_s if header.is_job else keys.REMEMBERED_S, header.least_kept_s)
 
     def _hold(self, call: Call) -> None:
         if call not in self._held:
@@ -380,6 +380,7 @@ class Ledger:
     def prepare(self, header: Header, ids: Sequence[str], now: float) -> None:
         """Bring back the calls that have these ids or the header's key, before calls are submitted."""
         self.recall_ids(ids, now)
+        self._keys.expire(now)
         if header.key and not self._keys.is_taken(header):
             self._recall_key(header.key, keys.identity(header)[0], now)
 
@@ -406,7 +407,7 @@ class Ledger:
         age_s = self.unix_s(now) - row.ended_at if row.ended_at else 0.0
         if age_s < -STEP_S:  # the clock was set back after its end
             age_s = now - self.stepped_at
-        return bool(row.key_scope) and age_s < keys.REMEMBERED_S
+        return bool(row.key_scope) and (not row.ended_at or age_s < keys.ttl_s(header_of(row.header)))
 
     def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:

@@ -20,6 +20,8 @@ def check_options(options: pb.CallOptions) -> None:
     pauses_s = [*options.retry_delay_s]
     if len(pauses_s) > 2 or not all(map(is_delay, pauses_s)) or pauses_s != sorted(pauses_s):
         raise BadMessageError("retry_delay_s has the first pause, and then the longest: 0 to 100 years each")
+    if not is_delay(options.key_ttl_s):
+        raise BadMessageError("key_ttl_s has to be between 0 and 100 years")
     if options.HasField("on_failure"):
         check_options(options.on_failure.options)
 

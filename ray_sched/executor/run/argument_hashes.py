@@ -15,7 +15,7 @@ from ray_sched.wire import calls_pb2 as pb
 logger = logging.getLogger(__name__)
 
 KEPT_S: Final = 7 * 86_400
-"""From the start of the call, whose key stays until an hour after its end."""
+"""From the start of the call, besides the `key_ttl_s` that its caller has chosen."""
 
 
 def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) -> None:
@@ -30,6 +30,6 @@ def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) 
         if not known:
             message.hashes[place] = short_hash_of(argument)
     try:
-        kvs.put_expiring(message.key, message.SerializeToString(), KEPT_S)
+        kvs.put_expiring(message.key, message.SerializeToString(), KEPT_S + int(header.options.key_ttl_s))
     except RaySchedError as error:
         logger.warning("later calls with the key of %s cannot compare their inputs: %s", request.id, error)
