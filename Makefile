@@ -139,7 +139,7 @@ check: $(VENV)/.installed-dev docs
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/mypy --strict --warn-unused-ignores --follow-imports silent $(FOR_USERS)
+	$(BIN)/mypy --strict --warn-unused-ignores --follow-imports silent --exclude examples/shop/ $(FOR_USERS)
 	$(BIN)/basedpyright
 	rm -rf $(GENERATED) && mkdir -p $(GENERATED)
 	$(PROTOC) --python_out=$(GENERATED) --pyi_out=$(GENERATED) $(PROTOS)

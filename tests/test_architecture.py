@@ -15,7 +15,7 @@ from ray_sched.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
-    {"cli", "local"},
+    {"cli", "django", "local"},
     {"web"},
     {"control", "executor"},
     {"ingress", "relay"},

@@ -238,7 +238,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
 
     def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
         nesting.depth_of_calls()  # raises while an executor imports the module
-        client = client if isinstance(client, Client) else _default_client()
+        client = client if isinstance(client, Client) else default_client()
         remote: RemoteFunction[P, R] = self._declaration.remote(client)
         return remote if remote._options is self._options else remote.with_options(self._options)
 
@@ -462,7 +462,8 @@ _failure: tuple[float, Exception | None] = 0.0, None
 """When the group last did not answer, and the error."""
 
 
-def _default_client() -> Client:
+def default_client() -> Client:
+    """Return the client of declared functions. Raises NotRunningError."""
     if nesting.home is not None:
         return reconnect(nesting.home.host, CONNECT_S)
     host = os.environ.get("RAY_SCHED_HOST", "")

@@ -16,6 +16,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.transport.replies import response_in
 from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.runtime import nesting
@@ -26,6 +27,7 @@ from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire import message_types, ports
 from ray_sched.wire.calls_pb2 import Cancellation
 from ray_sched.wire.codec import check_name, parse
+from ray_sched.wire.sizes import MAX_NAME_BYTES
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -263,6 +265,13 @@ class Jobs(StoredValues):
     def _future_of_job(self, id: str) -> Future[Any]:
         return self.calls.future_of_job(f"job {id!r}", id, self._timeout_s)
 
+    def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
+        """Not for users: return a listed job and its `CallHeader.note`."""
+        wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
+        with unless_down(self._host):
+            found = self._job_requests().page(wanted).jobs
+        return (job_in(found[0]), found[0].note) if found else (None, b"")
+
     def schedule(
         self,
         name: str,
@@ -337,7 +346,7 @@ class Jobs(StoredValues):
             assert square.options(limit="payments")(3).result() == 9
             ```
         """
-        message = _limit(check_name("a limit", name), concurrency, rate)
+        message = limit_message(check_name("a limit", name), concurrency, rate)
         self._job_requests().limit(message)
         self.calls.renewals.limits[name] = message.SerializeToString()
 
@@ -350,7 +359,8 @@ def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
     return (ids[start : start + IDS_AT_ONCE] for start in range(0, len(ids), IDS_AT_ONCE))
 
 
-def _limit(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
+def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
+    """Raises BadMessageError."""
     if concurrency is None and rate is None:
         raise BadMessageError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
     if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):

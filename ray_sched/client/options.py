@@ -144,6 +144,8 @@ class Options:
         "The seconds for which a key stays taken after its call has ended. With 0, it is "
         "[free when the call starts](#how-long-a-key-lasts). Default: an hour.",
     )
+    note: bytes = b""
+    """`CallHeader.note`. Not for users."""
     detached: bool = _option(
         False,
         Flag(),

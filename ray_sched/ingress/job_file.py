@@ -335,7 +335,7 @@ class JobFile:
             yield from map(Row._make, found)
 
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
-        """Return rows without inputs, headers and arguments, and `JobPage.next_page`."""
+        """Return rows without inputs and arguments, and `JobPage.next_page`. Headers are read for notes."""
         most, order = min(request.limit or MAX_PAGE, MAX_PAGE), "<" if request.newest_first else ">"
         function, numbers = request.function, self._numbers_of(request.ids[:])
         optional: list[tuple[Any, str, list[Any]]] = [
@@ -347,8 +347,9 @@ class JobFile:
             (request.page, f"number {order} ?", [request.page]),
         ]
         conditions = [each[1:] for each in optional if each[0]]
+        header = "header" if request.with_notes else "x''"
         sql = (
-            f"SELECT number, {', '.join(Row._fields[:-3])}, x'', x'', x'' FROM jobs "
+            f"SELECT number, {', '.join(Row._fields[:-3])}, x'', {header}, x'' FROM jobs "
             f"WHERE {' AND '.join(text for text, _ in conditions)} "
             f"ORDER BY number {'DESC' if request.newest_first else ''} LIMIT {most + 1}"
         )
@@ -360,7 +361,7 @@ class JobFile:
                 if len(rows) == most or size > MAX_PAGE_BYTES:
                     return rows, last
                 rows.append(Row._make(fields))
-                last, size = number, size + len(rows[-1].answer)
+                last, size = number, size + len(rows[-1].answer) + len(rows[-1].header)
         return rows, 0
 
     def _numbers_of(self, ids: Sequence[str]) -> list[int]:

@@ -265,7 +265,7 @@ class JobHandler:
 
         def page(unix_s: float) -> pb.JobPage:
             found, next_page = self.file.page(request, unix_s)
-            return pb.JobPage(jobs=map(rows.listed_job, found), next_page=next_page)
+            return pb.JobPage(jobs=map(_with_note, found), next_page=next_page)
 
         def reply(result: Future[pb.JobPage], now: float) -> None:
             error = _error_of(result)
@@ -401,3 +401,10 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
         return error
     log.error("work on the file of jobs has failed", exc_info=error)  # a bug
     return KvsError(f"the file of jobs cannot be used: {error!r}")
+
+
+def _with_note(row: rows.Row) -> pb.Job:
+    """A listed row has its header only if the request has asked for notes."""
+    job = rows.listed_job(row)
+    job.note = parse(CallHeader, row.header).note
+    return job

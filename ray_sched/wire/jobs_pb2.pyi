@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Job(_message.Message):
-    __slots__ = ("id", "function", "state", "attempts", "accepted_at", "due_at", "started_at", "ended_at", "error", "traceback", "key", "schedule", "work", "arguments", "prints")
+    __slots__ = ("id", "function", "state", "attempts", "accepted_at", "due_at", "started_at", "ended_at", "error", "traceback", "key", "schedule", "work", "arguments", "prints", "note")
     ID_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class Job(_message.Message):
     WORK_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     PRINTS_FIELD_NUMBER: _ClassVar[int]
+    NOTE_FIELD_NUMBER: _ClassVar[int]
     id: str
     function: str
     state: str
@@ -38,10 +39,11 @@ class Job(_message.Message):
     work: _cloudburst_pb2.WorkDone
     arguments: str
     prints: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, id: _Optional[str] = ..., function: _Optional[str] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., accepted_at: _Optional[float] = ..., due_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., key: _Optional[str] = ..., schedule: _Optional[str] = ..., work: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ...) -> None: ...
+    note: bytes
+    def __init__(self, id: _Optional[str] = ..., function: _Optional[str] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., accepted_at: _Optional[float] = ..., due_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., key: _Optional[str] = ..., schedule: _Optional[str] = ..., work: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., note: _Optional[bytes] = ...) -> None: ...
 
 class ListJobs(_message.Message):
-    __slots__ = ("state", "function", "since", "ids", "newest_first", "limit", "page")
+    __slots__ = ("state", "function", "since", "ids", "newest_first", "limit", "page", "with_notes")
     STATE_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +51,7 @@ class ListJobs(_message.Message):
     NEWEST_FIRST_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     PAGE_FIELD_NUMBER: _ClassVar[int]
+    WITH_NOTES_FIELD_NUMBER: _ClassVar[int]
     state: str
     function: str
     since: float
@@ -56,7 +59,8 @@ class ListJobs(_message.Message):
     newest_first: bool
     limit: int
     page: int
-    def __init__(self, state: _Optional[str] = ..., function: _Optional[str] = ..., since: _Optional[float] = ..., ids: _Optional[_Iterable[str]] = ..., newest_first: bool = ..., limit: _Optional[int] = ..., page: _Optional[int] = ...) -> None: ...
+    with_notes: bool
+    def __init__(self, state: _Optional[str] = ..., function: _Optional[str] = ..., since: _Optional[float] = ..., ids: _Optional[_Iterable[str]] = ..., newest_first: bool = ..., limit: _Optional[int] = ..., page: _Optional[int] = ..., with_notes: bool = ...) -> None: ...
 
 class JobPage(_message.Message):
     __slots__ = ("jobs", "next_page")

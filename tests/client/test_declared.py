@@ -57,7 +57,7 @@ def test_it_connects_as_the_latest_client_has(ingress: FakeIngress, monkeypatch:
     monkeypatch.delenv("RAY_SCHED_HOST", raising=False)
     monkeypatch.setattr(declared, "_clients", {})
     with ThreadPoolExecutor(8) as pool:
-        [own] = {*pool.map(lambda _: declared._default_client(), range(8))}
+        [own] = {*pool.map(lambda _: declared.default_client(), range(8))}
     own.close()
     assert own is not ingress.client
     assert own._host == ingress.client._host

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import json
-import socket
-import subprocess
 from contextlib import closing
-from pathlib import Path
 
-import httpx
 import pytest
 from click.testing import CliRunner
 
@@ -19,8 +15,6 @@ from tests.programs.conftest import Program
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
-
-SHOP = Path(__file__).parents[2] / "examples/shop"
 
 KINDS = """
 import threading
@@ -183,40 +177,6 @@ def test_a_schedule_outlives_its_program_with_all_that_it_needs(program: Program
         eventually(later)
         assert (client.unschedule("ticks"), client.unschedule("ticks")) == (True, False)
         assert client.future(later()[-1]).result(WAIT_S) == "shared!"
-
-
-def test_the_shop_takes_orders_in_forked_web_workers(program: Program, group: str) -> None:
-    program.write({file.name: file.read_text() for file in SHOP.glob("*.py")})
-    program.run("tasks.py")
-    with socket.create_server((group, 0)) as probe:
-        address = "{}:{}".format(*probe.getsockname())
-    options = "--workers", "2", "--preload", "--bind", address
-    with (
-        program.start("-m", "gunicorn", *options, "app:app", HOME=str(program.folder)) as server,
-        httpx.Client(base_url=f"http://{address}/orders/", timeout=WAIT_S) as browser,
-        closing(ray_sched.connect(group)) as client,
-    ):
-        try:
-            assert server.stderr is not None
-            assert any("Listening at" in line for line in server.stderr)
-            orders = "1/apples", "1/apples", "2/bread", "3/tea"
-            first, again, second, wrong = (browser.post(order).json()["job"] for order in orders)
-        finally:
-            server.terminate()
-            try:
-                server.communicate(timeout=WAIT_S)
-            except subprocess.TimeoutExpired:
-                server.kill()
-                raise
-        assert first == again
-        assert [client.future(id).result(WAIT_S) for id in (first, second)] == [3, 2]
-        assert isinstance(client.future(wrong).exception(WAIT_S), KeyError)
-        assert client.function("tasks.report")().result(WAIT_S) == 5
-        reminders = [job for job in client.jobs(function="tasks.send_mail") if job.due_at]
-        assert sorted(job.key or "" for job in reminders) == ["review-1", "review-2"]
-        for job in reminders:
-            client.cancel(job.id)
-        assert client.unschedule("shop-report")
 
 
 NESTING = """

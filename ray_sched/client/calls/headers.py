@@ -42,7 +42,8 @@ class Headers:
 
     def of(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
         """Return a serialized `CallHeader`. Raises BadMessageError."""
-        return self._cached(
+        build = self._build if options.note else self._cached  # a note is for one call, and may be large
+        return build(
             name,
             is_dag,
             None if options is DEFAULTS else options,  # the hash of options takes time
@@ -65,6 +66,7 @@ class Headers:
             is_dag=is_dag,
             options=options.message(),
             fingerprint=options.fingerprint,
+            note=options.note,
             function=function,
             consistency=check_consistency(consistency),
             reply_to=reply_to,

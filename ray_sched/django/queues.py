@@ -1,0 +1,50 @@
+"""The `OPTIONS` of the backend: what holds for the tasks of each queue."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+
+from ray_sched.client.jobs import limit_message
+from ray_sched.client.options import Options
+from ray_sched.errors import BadMessageError
+
+OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s")
+OF_LIMITS: Final = ("concurrency", "rate")
+
+
+class TaskQueue(NamedTuple):
+    options: Options
+    limit: dict[str, Any]
+    """The keywords of `Client.limit` for `options.limit`; empty if the queue has no limit."""
+
+
+class TaskQueues:
+    """The constructor raises ImproperlyConfigured. Without `names`, all queues are allowed."""
+
+    def __init__(self, alias: str, names: Collection[str], options: Mapping[str, Any]) -> None:
+        self._alias = alias
+        self._common = {name: value for name, value in options.items() if name != "queues"}
+        self._own: Mapping[str, Mapping[str, Any]] = options.get("queues", {})
+        for name in self._own:
+            if names and name not in names:
+                raise ImproperlyConfigured(f"TASKS[{alias!r}] has no queue {name!r}: add it to QUEUES")
+        for name in ("default", *self._own):
+            self.named(name)
+
+    def named(self, name: str) -> TaskQueue:
+        given = {**self._common, **self._own.get(name, {})}
+        where = f"TASKS[{self._alias!r}]['OPTIONS']"
+        if unknown := given.keys() - {*OF_CALLS, *OF_LIMITS}:
+            known = ", ".join([*OF_CALLS, *OF_LIMITS])
+            raise ImproperlyConfigured(f"{where} has no option {min(unknown)!r}: use {known} and queues")
+        limit: dict[str, Any] = {each: given.pop(each) for each in OF_LIMITS if each in given}
+        try:
+            if limit:
+                given["limit"] = f"django/{self._alias}/{name}"
+                limit_message(given["limit"], limit.get("concurrency"), limit.get("rate"))
+            return TaskQueue(Options(**given), limit)
+        except BadMessageError as error:
+            raise ImproperlyConfigured(f"{where}: {error}") from None

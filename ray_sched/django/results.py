@@ -1,0 +1,85 @@
+"""Django's `TaskResult` for a job. The job's note has what the job itself does not know."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from django.conf import settings
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from ray_sched.django.framework import base
+from ray_sched.serialization.values import dumps, loads
+
+WORKER: Final = "ray_sched"
+"""Stands for each executor in `worker_ids`."""
+
+
+class Enqueued(NamedTuple):
+    """A task as it was enqueued."""
+
+    task: Any
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    at: datetime | None
+
+    def note(self) -> bytes:
+        """Return what is stored with the job. It has only built-in values, so later versions can read it."""
+        task = self.task
+        using = {"priority": task.priority, "queue_name": task.queue_name, "backend": task.backend}
+        using["run_after"] = task.run_after
+        return dumps({"using": using, "args": self.args, "kwargs": self.kwargs, "at": self.at})
+
+    @classmethod
+    def of_note(cls, task: Any, note: bytes) -> Enqueued:
+        parts = loads(note)
+        return cls(task.using(**parts["using"]), parts["args"], parts["kwargs"], parts["at"])
+
+    def result(self, id: str, status: str, attempts: int = 0, started_at: datetime | None = None) -> Any:
+        """Raises TypeError if the arguments are not JSON."""
+        return base.TaskResult(
+            task=self.task,
+            id=id,
+            status=base.TaskResultStatus(status),
+            enqueued_at=self.at,
+            started_at=started_at,
+            finished_at=None,
+            last_attempted_at=started_at,
+            args=self.args,
+            kwargs=self.kwargs,
+            backend=self.task.backend,
+            errors=[],
+            worker_ids=[WORKER] * attempts,
+        )
+
+
+def task_named(name: str) -> Any:
+    """Return the task of a job's function; None if this project has none of that name."""
+    try:
+        task = import_string(name)
+    except ImportError:
+        return None
+    return task if isinstance(task, base.Task) else None
+
+
+def change(result: Any, **fields: Any) -> None:
+    """Change a `TaskResult`, as backends do. It is frozen for their users."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def succeed(result: Any, value: Any, at: datetime | None) -> None:
+    change(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=at, _return_value=value)
+
+
+def fail(result: Any, error: type[BaseException], traceback: str, at: datetime | None) -> None:
+    path = f"{error.__module__}.{error.__qualname__}"
+    result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback))
+    change(result, status=base.TaskResultStatus.FAILED, finished_at=at)
+
+
+def as_in_project(time: datetime | None) -> datetime | None:
+    """Return a time without its zone if the project uses none."""
+    return time if time is None or settings.USE_TZ else timezone.make_naive(time)
