@@ -94,6 +94,9 @@ class ResultLostError(ExecutionError):
 class UnknownInputError(RefusedError):
     """The scheduler does not have a call whose result another one needs. Our client then sends the result."""
 
+    advice = b""
+    """Not for users: how the client can send the call instead."""
+
 
 class NoSuchDagError(RefusedError, LookupError):
     """No DAG of that name exists."""

@@ -122,6 +122,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     """Not for users: the locks that the call needs, and that its caller has."""
     stays_open: Callable[[str], bool]
     """With `locks`: returns whether the call with an id does not end soon."""
+    keyed: Any = None
+    """Not for users: its `OpenCall` if that has a key, until the arguments are compared."""
+    source_id = ""
+    """Not for users: the id or key of the call whose result it has, if that was found or shared."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -149,7 +153,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         self._cancel = cancel
         self._is_running = is_running
         self._progress_of = progress_of
-        self._host = host
+        self.host = host
+        """Not for users."""
         self.what = what
         self.number = next(self.numbers)
         self.id = id
@@ -207,7 +212,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     @property
     def why(self) -> str:
         """The command that shows what happened to the call: `ray-sched why ID`."""
-        return why_command(self.key or self.id, self._host)
+        return why_command(self.key or self.id, self.host)
 
     def result(self, timeout: float | None = None) -> R:
         """Wait for the result and return it.

@@ -17,6 +17,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
+from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
@@ -115,12 +116,16 @@ class Session:
         self._connection, self._kvs = contact.connection, contact.kvs
         self.calls = Calls(
             contact, shows_prints=self._shows_prints, renewals=renewals, keys_in_use=self._keys_in_use,
-            before_exit=self._before_exit,
+            before_exit=self._before_exit, submit=self._submit_with,
         )  # fmt: skip
         self._renewals = self.calls.renewals
 
     def _before_exit(self) -> None:
         """Is called at a normal end of the program, and may still make calls."""
+
+    def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
+        """Call a Python function for the client's own needs, also while it shuts down."""
+        raise NotImplementedError
 
     @property
     def kvs(self) -> KvsClient:

@@ -19,6 +19,7 @@ from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.calls.programs import is_program
 from ray_sched.core.calls.states import Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.owner.accepting import Refusals
 from ray_sched.core.owner.given import given_in
 from ray_sched.core.owner.option_checks import check_options
@@ -147,7 +148,18 @@ class CallRequests:
     def _submit_with_inputs(self, header: Header, batch: pb.Batch, turn: bytes, now: float) -> Refusals:
         inputs = [each.ids for each in batch.inputs]
         self._ledger.recall_ids([id for ids in inputs for id in ids], now)
-        return self._owner.submit(header, batch.ids[:], batch.arguments[:], now, turn, inputs)
+        if not any(each.aliases for each in batch.inputs):
+            return self._owner.submit(header, batch.ids[:], batch.arguments[:], now, turn, inputs)
+        refusals: Refusals = []
+        for id, arguments, given in zip(batch.ids, batch.arguments, batch.inputs, strict=True):
+            try:
+                named = NamedInputs(self._ledger, given, now)
+            except RaySchedError as error:
+                refusals.append((id, error))
+                continue
+            refused = self._owner.submit(named.noted_in(header), [id], [arguments], now, turn, [named.ids])
+            refusals += [(id, named.explained(reason)) for _, reason in refused]
+        return refusals
 
     def _note_kept(self, header: Header, ids: list[str], new: list[str], submitted: _Submitted) -> None:
         owner = self._owner

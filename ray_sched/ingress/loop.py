@@ -407,7 +407,6 @@ class IngressLoop:
         # A group that starts no executors may wait for original ones.
         starts_ours = bool(config.ray_address or config.executors_on_host)
         are_all_ours = all(each.takes_runs for each in executors) if executors else starts_ours
-        kinds_with_ours = {each.kind for each in executors if each.takes_runs}
         sessions = self.calls.owner.sessions.by_address.values()
         is_true = {
             message_types.OWNS_CALLS: True,
@@ -415,8 +414,6 @@ class IngressLoop:
             ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
             message_types.DURABLE: bool(config.kvs.path),
-            message_types.TAKES_INPUTS: bool(executors)
-            and all(each.kind in kinds_with_ours for each in executors),
             message_types.OPTIONS + ",".join(options.NAMES): True,
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])

@@ -50,7 +50,7 @@ class FailureHandler(_message.Message):
     def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "step", "schedule", "note", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "step", "schedule", "note", "request_id")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -58,7 +58,21 @@ class CallHeader(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class InputIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     class HashesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: ArgumentHashes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[ArgumentHashes, _Mapping]] = ...) -> None: ...
+    class PlainHashesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -90,12 +104,16 @@ class CallHeader(_message.Message):
     STAY_BYTES_FIELD_NUMBER: _ClassVar[int]
     TAKES_KEPT_BLOBS_FIELD_NUMBER: _ClassVar[int]
     HAS_FUTURES_FIELD_NUMBER: _ClassVar[int]
+    CAN_SEND_VALUES_FIELD_NUMBER: _ClassVar[int]
+    INPUT_IDS_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_HASH_FIELD_NUMBER: _ClassVar[int]
     REPETITION_FIELD_NUMBER: _ClassVar[int]
     FIRST_NAME_FIELD_NUMBER: _ClassVar[int]
     FUTURE_PLACES_FIELD_NUMBER: _ClassVar[int]
     HASHES_FIELD_NUMBER: _ClassVar[int]
+    PLAIN_HASHES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_HASHES_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
@@ -125,17 +143,21 @@ class CallHeader(_message.Message):
     stay_bytes: int
     takes_kept_blobs: bool
     has_futures: bool
+    can_send_values: bool
+    input_ids: _containers.ScalarMap[str, str]
     fingerprint: str
     arguments_hash: bytes
     repetition: int
     first_name: str
     future_places: bytes
     hashes: _containers.MessageMap[str, ArgumentHashes]
+    plain_hashes: _containers.MessageMap[str, ArgumentHashes]
+    first_hashes: _containers.RepeatedCompositeFieldContainer[ArgumentHashes]
     step: Step
     schedule: str
     note: bytes
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class ArgumentHashes(_message.Message):
     __slots__ = ("key", "call", "function", "functions", "labels", "hashes")
@@ -186,10 +208,47 @@ class Batch(_message.Message):
     def __init__(self, header: _Optional[bytes] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., replaces: bool = ..., inputs: _Optional[_Iterable[_Union[InputIds, _Mapping]]] = ...) -> None: ...
 
 class InputIds(_message.Message):
-    __slots__ = ("ids",)
+    __slots__ = ("ids", "aliases")
     IDS_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    aliases: _containers.RepeatedCompositeFieldContainer[InputAlias]
+    def __init__(self, ids: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[_Union[InputAlias, _Mapping]]] = ...) -> None: ...
+
+class InputAlias(_message.Message):
+    __slots__ = ("name", "id", "header")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    id: str
+    header: bytes
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., header: _Optional[bytes] = ...) -> None: ...
+
+class Advice(_message.Message):
+    __slots__ = ("needs_values", "holder", "to_compare")
+    class ToCompareEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: KeyHolder
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[KeyHolder, _Mapping]] = ...) -> None: ...
+    NEEDS_VALUES_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    TO_COMPARE_FIELD_NUMBER: _ClassVar[int]
+    needs_values: bool
+    holder: KeyHolder
+    to_compare: _containers.MessageMap[str, KeyHolder]
+    def __init__(self, needs_values: bool = ..., holder: _Optional[_Union[KeyHolder, _Mapping]] = ..., to_compare: _Optional[_Mapping[str, KeyHolder]] = ...) -> None: ...
+
+class KeyHolder(_message.Message):
+    __slots__ = ("id", "hashes")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    HASHES_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    hashes: _containers.RepeatedCompositeFieldContainer[ArgumentHashes]
+    def __init__(self, id: _Optional[str] = ..., hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ...) -> None: ...
 
 class Release(_message.Message):
     __slots__ = ("caller", "ids", "all_others")

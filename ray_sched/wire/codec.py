@@ -196,8 +196,16 @@ def code_of(error: Exception) -> cb.CloudburstError:
 def refusal(error: Exception) -> Reply:
     """Return the reply to a request that failed."""
     retry_after_ms = RETRY_AFTER_MS if isinstance(error, errors.QueueFullError) else 0
-    response = cb.GenericResponse(error=code_of(error), retry_after_ms=retry_after_ms)
+    advice = error.advice if isinstance(error, errors.UnknownInputError) else b""
+    response = cb.GenericResponse(error=code_of(error), retry_after_ms=retry_after_ms, advice=advice)
     return Reply(response.SerializeToString(), str(error) or type(error).__name__)
+
+
+def advised(reason: str, advice: bytes) -> errors.UnknownInputError:
+    """Return the refusal of a call with a serialized `Advice`."""
+    error = errors.UnknownInputError(reason)
+    error.advice = advice
+    return error
 
 
 def error_name(reply: Reply) -> str:

@@ -198,3 +198,36 @@ def test_an_original_executor_keeps_such_a_pin_until_its_calls_have_results(neig
     assert not executor.received("unpin")
     neighbours.client._kvs.put_bytes(schedule.id, dumps(11))
     executor.wait_for("unpin")
+
+
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
+def test_dags_with_futures_wait_in_a_group_that_had_no_executor_at_first(
+    neighbours: Neighbours, tmp_path: Path
+) -> None:
+    def when_open(number: int) -> int:
+        while not (tmp_path / "open").exists():
+            time.sleep(0.01)
+        return number
+
+    neighbours.our_executor()
+    neighbours.our_executor(1)
+    original, client = neighbours.original_executor(), neighbours.client
+    wait = client.function(when_open)
+    first = client.dag(lambda number: wait(wait(number)))(1)
+    job = unnamed_dag(client, 10).enqueue(first)
+    client.close()
+    (tmp_path / "open").touch()
+    with closing(ray_sched.connect(HOST)) as other:
+        assert other.future(job.id).result(WAIT_S) == 11
+    assert not original.received("call")
+
+
+def test_an_original_executor_gets_values_in_the_places_of_futures(neighbours: Neighbours) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    total = client.submit(sum, [client.submit(abs, -1), 2])
+    (first,) = executor.wait_for("call")
+    client._kvs.put_bytes(first.response_key, dumps(1))
+    second = executor.wait_for("call", 2)[1]
+    assert cloudpickle.loads(second.arguments.values[0].body) == [1, 2]
+    client._kvs.put_bytes(second.response_key, dumps(3))
+    assert total.result(WAIT_S) == 3

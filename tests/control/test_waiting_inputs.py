@@ -15,12 +15,13 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from ray_sched.client.options import Options
 from ray_sched.client.request_builders import Continuation
 from ray_sched.config import Config
 from ray_sched.errors import RefusedError
 from ray_sched.executor.executor_server import ExecutorServer
 from tests.control.in_process import group
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, eventually
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 HOST = f"127.0.47.{WORKER + 1}"
@@ -193,3 +194,100 @@ def test_a_continuation_waits_in_the_group(client: Client, other: Client, gate: 
     found = other.future(future.id)
     gate.open()
     assert found.result(WAIT_S) == 211
+
+
+def test_a_job_waits_in_the_group_for_a_call_that_has_joined_another(
+    client: Client, other: Client, gate: Gate, tmp_path: Path
+) -> None:
+    def keyed(program: Client) -> Any:
+        return program.function(when_open).options(key=str(tmp_path))(str(tmp_path / "open"), -3)
+
+    first = keyed(other)
+    eventually(first.running)
+    joined, found = keyed(client), client.future(str(tmp_path))
+    assert found is joined
+    job = client.function(sum).enqueue([joined, client.submit(abs, joined), client.submit(abs, joined)])
+    client.close()
+    gate.open()
+    assert other.future(job.id).result(WAIT_S) == 3
+
+
+def test_a_job_waits_in_the_group_for_a_call_that_was_found_by_its_key(
+    client: Client, other: Client, gate: Gate, tmp_path: Path
+) -> None:
+    other.function(abs).options(key=str(tmp_path)).enqueue(gate(other, -3))
+    job = client.function(str).enqueue(client.future(str(tmp_path)))
+    client.close()
+    gate.open()
+    assert other.future(job.id).result(WAIT_S) == "3"
+
+
+@pytest.mark.parametrize("is_enqueued", [False, True])
+@pytest.mark.parametrize("futures", ["first", "later", "both"])
+def test_the_group_compares_the_arguments_of_an_input_that_has_joined_another(
+    client: Client, other: Client, gate: Gate, tmp_path: Path, futures: str, is_enqueued: bool
+) -> None:
+    def call(number: int, as_future: bool) -> Any:
+        keyed = client.function(when_open).options(key=str(tmp_path))
+        argument = [gate(client, number) if as_future else number]
+        return (keyed.enqueue if is_enqueued else keyed)(str(tmp_path / "open"), argument)
+
+    call(1, futures != "later")
+    same, different = (client.function(sum).enqueue(call(number, futures != "first")) for number in (1, 2))
+    client.close()
+    gate.open()
+    assert other.future(same.id).result(WAIT_S) == 1
+    with pytest.raises(RefusedError, match="had other arguments"):
+        other.future(different.id).result(WAIT_S)
+
+
+def test_calls_run_if_their_input_gets_its_key_from_a_call_whose_input_has_failed(
+    client: Client, gate: Gate, keyed: Any
+) -> None:
+    keyed(client)(gate(client, lambda: 1 / 0))
+    joined = keyed(client)(gate(client, 1))
+    last = client.submit(str, client.submit(len, joined))
+    eventually(lambda: all(call.is_accepted for call in [*client.calls.table.unfinished.values()]))
+    gate.open()
+    assert last.result(WAIT_S) == "32"
+
+
+def test_a_job_with_a_future_joins_a_call_with_plain_values_at_once(
+    client: Client, gate: Gate, keyed: Any
+) -> None:
+    result = keyed(client)(1).result(WAIT_S)
+    same, different = (keyed(client).enqueue(gate(client, number)) for number in (1, 2))
+    assert not (same.done() or different.done())
+    gate.open()
+    assert same.result(WAIT_S) == result
+    with pytest.raises(RefusedError, match="had other arguments"):
+        different.result(WAIT_S)
+
+
+def test_the_large_result_of_a_shared_key_does_not_pass_through_the_program(
+    client: Client, gate: Gate
+) -> None:
+    keyed = client.function(bytes).options(key=uuid.uuid4().hex)
+    keyed(1 << 20).result(WAIT_S)
+    joined = keyed(1 << 20)
+    assert joined.done(WAIT_S)
+    reader = client.submit(lambda result, _: len(result), joined, gate(client, None))
+    call = client.calls.table.unfinished[reader]
+    eventually(lambda: call.is_accepted)
+    assert len(call.arguments) < 1000
+    gate.open()
+    assert reader.result(WAIT_S) == 1 << 20
+
+
+def test_a_key_compares_the_arguments_before_a_continuation(client: Client) -> None:
+    client.register(lambda library, *numbers: sum(numbers), "summed")
+    client.register_dag("sums", ["summed"], [])
+    options = Options(key=uuid.uuid4().hex)
+
+    def call(number: int) -> Any:
+        given, then = {"summed": [client.submit(abs, number)]}, Continuation("sums", {"summed": [10]})
+        return client.calls.call_dag("sums", given, then, options=options, timeout_s=WAIT_S).result(WAIT_S)
+
+    assert call(1) == call(1) == 11
+    with pytest.raises(RefusedError, match="had other arguments"):
+        call(10)

@@ -111,7 +111,8 @@ class Future:
 
     call: OpenCall
     ref: cb.BlobRef
-    file = None
+    file = keyed = None
+    source_id, host = "", "10.0.0.1"
     has_callbacks = False
     number = math.inf  # no program forks
 

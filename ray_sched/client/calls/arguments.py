@@ -15,7 +15,7 @@ from ray_sched.blobs.shared_files import OwnFile, content_of, write
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
-from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
@@ -29,11 +29,15 @@ Given = cb.Arguments | cb.DagCall
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = ("by_name", "files", "futures", "must_wait", "refusals")
+    __slots__ = ("by_name", "files", "futures", "must_wait", "refusals", "stand_ins", "takes_aliases")
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
         """By their names in the message."""
+        self.stand_ins: dict[str, Future[Any]] = {}
+        """Take the places of some of them for the scheduler: see `keyed.py`."""
+        self.takes_aliases = False
+        """Whether the scheduler finds inputs whose names are not their ids."""
         self.must_wait = False
         """Whether the call is sent only when these are done."""
         self.by_name = True
@@ -119,6 +123,11 @@ def _add_arguments(
 def arguments_in(given: Given) -> Mapping[str, cb.Arguments]:
     """Return the arguments by function."""
     return given.function_args if isinstance(given, cb.DagCall) else {"": given}
+
+
+def parse_given(header: bytes, arguments: bytes) -> Given:
+    """Return the arguments of a call that was sent. `inputs` has the results that were sent along."""
+    return (cb.DagCall if header_of(header).is_dag else cb.Arguments).FromString(arguments)
 
 
 def without_files(header: Header, arguments: bytes) -> bytes:

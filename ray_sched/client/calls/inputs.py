@@ -1,8 +1,8 @@
 """Futures among the arguments of a call.
 
-A call is sent at once, with the ids of its open inputs and of its large ones. Small results that the program
-has already go into the message. It waits here until all its futures are done only if the scheduler lacks an
-input: that has failed, waits here, too, or is a call of another group.
+A call is sent at once, with the names of its open inputs and of its large ones. Small results that the
+program has already go into the message. It waits here until its futures are done only if the scheduler lacks
+an input: that has failed, is not accepted, or is a call of another group.
 """
 
 from __future__ import annotations
@@ -12,45 +12,79 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCalls
 from ray_sched.client.future import Future
+from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.errors import ExecutionError, NotRunningError
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.values import error_in
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
-Found = tuple[list[str], bytes]
-"""The ids of a call's inputs, and what to append to its arguments."""
+
+class Found(NamedTuple):
+    """The inputs of a call, as in `InputIds`, and what to append to its arguments."""
+
+    names: list[str]
+    aliases: list[pb.InputAlias]
+    results: bytes
 
 
-def split(needs: ArgumentDependencies, table: OpenCalls) -> Found | None:
-    """Return a call's inputs; None if it has to wait here."""
+def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | None:
+    """Return a call's inputs; None if it has to wait here. `host` is that of its scheduler."""
     if needs.must_wait:
         return None
-    ids, results = [], {}
-    for name, future in needs.futures.items():
-        call = table.sent.get(name)
-        is_open = (call is not None and call.future is future) or _is_unwatched_job(name, future)
-        is_open = is_open or (future.id == name and is_of_other_client(future, table))
-        if is_open or _is_at_scheduler(name, future) or _has_row(name, future, needs):
-            ids.append(name)
+    in_group, results = {}, {}
+    for name, future in (needs.futures | needs.stand_ins).items():
+        can_be_named = future.id == name or (needs.takes_aliases and future.host == host)
+        if can_be_named and _is_in_group(future, needs, table):
+            in_group[name] = future
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
             results[name] = result
         else:
             return None
-    needs.futures = {name: needs.futures[name] for name in ids}
-    return ids, cb.Arguments(inputs=results).SerializeToString() if results else b""
+    needs.futures = {name: needs.futures[name] for name in in_group}
+    needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
+    aliases = [
+        _alias(name, each) for name, each in in_group.items() if needs.takes_aliases and each.host == host
+    ]
+    appended = cb.Arguments(inputs=results).SerializeToString() if results else b""
+    return Found([*in_group], [each for each in aliases if each is not None], appended)
+
+
+def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: OpenCalls) -> bool:
+    """Return whether the scheduler should know the call of a future, or the one whose key it shares."""
+    if _is_unwatched_job(future) or future.large is not None or is_of_other_client(future, table):
+        return True
+    if future.id in table.sent and not future.has_ended():
+        return True
+    is_kept = bool(future.source_id) or program_of(future.id).endswith(DETACHED)
+    return future.is_in_store and is_kept and not needs.refusals
+
+
+def _alias(name: str, future: Future[Any]) -> pb.InputAlias | None:
+    """Return how the scheduler finds an input; None if its name is enough."""
+    if (keyed := future.keyed) is not None:
+        fields = header_of(keyed.header).fields
+        header = pb.CallHeader(
+            name=fields.name, fingerprint=fields.fingerprint, options=pb.CallOptions(key=fields.options.key),
+            arguments_hash=fields.arguments_hash, future_places=fields.future_places,
+        )  # fmt: skip
+        return pb.InputAlias(name=name, id=keyed.future.id, header=header.SerializeToString())
+    if future.source_id or future.id != name:
+        return pb.InputAlias(name=name, id=future.source_id or future.id)
+    return None
 
 
 def is_of_other_client(future: Future[Any], table: OpenCalls) -> bool:
     """Return whether a future is open, and not in this table. One from before a fork never ends here."""
-    if _is_unwatched_job(future.id, future) or future in table.unfinished or future.id in table.sent:
+    if _is_unwatched_job(future) or future in table.unfinished or future.id in table.sent:
         return False
     return not future.has_ended() and future.number >= Future.first_own
 
@@ -60,8 +94,8 @@ def resolved(needs: ArgumentDependencies) -> Found:
     futures = needs.futures
     ids = [name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each)]
     results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
-    needs.futures, needs.must_wait = {name: futures[name] for name in ids}, False
-    return ids, cb.Arguments(inputs=results).SerializeToString()
+    needs.futures, needs.stand_ins, needs.must_wait = {name: futures[name] for name in ids}, {}, False
+    return Found(ids, [], cb.Arguments(inputs=results).SerializeToString())
 
 
 def when_done(
@@ -108,19 +142,12 @@ def _later(function: Callable[[], None], in_thread: bool) -> None:
     function()
 
 
-def _is_unwatched_job(name: str, future: Future[Any]) -> bool:
-    return isinstance(future, JobFuture) and not future.is_watched and future.id == name
+def _is_unwatched_job(future: Future[Any]) -> bool:
+    return isinstance(future, JobFuture) and not future.is_watched
 
 
 def _is_at_scheduler(name: str, future: Future[Any]) -> bool:
     return future.large is not None and future.id == name
-
-
-def _has_row(name: str, future: Future[Any], needs: ArgumentDependencies) -> bool:
-    """Return whether the scheduler should know a call whose result is in the store. It does not if the call
-    has only shared the key of another one, which a refusal shows."""
-    is_kept = future.is_in_store and program_of(name).endswith(DETACHED)
-    return is_kept and future.id == name and not needs.refusals
 
 
 def value_of(future: Future[Any]) -> cb.Value:

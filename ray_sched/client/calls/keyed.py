@@ -7,8 +7,11 @@ hashes. If a later call gets the shared result, its client waits for its own fut
 | the call that has the key | a later call |
 | --- | --- |
 | has futures | is compared later. Without futures it is refused once, and then says that it will compare. |
-| has none | is refused once if it has futures, and is then sent with their results. |
+| has none | is refused once if it has futures. The refusal has the hashes with which it will compare. |
 | fails with an input | is made again if its own inputs succeed: the key is free by then. |
+
+A call that needs the result of the later call must not run before the comparison, nor wait in the program. So
+it gets a *stand-in* for that input: a call of `shared_result`, which compares on an executor.
 """
 
 from __future__ import annotations
@@ -17,22 +20,31 @@ import hashlib
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.client.calls import inputs
-from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.calls.arguments import (
+    NO_DEPENDENCIES,
+    ArgumentDependencies,
+    Given,
+    arguments_in,
+    parse_given,
+    without_files,
+)
 from ray_sched.client.calls.open_call import Check, OpenCall, OpenCalls, Outcome
 from ray_sched.client.future import Future, LargeResult
+from ray_sched.client.in_flight.finding import Finder
 from ray_sched.client.in_flight.sending import Sender
-from ray_sched.client.peers import in_program
+from ray_sched.client.options import Options
 from ray_sched.client.uploads.fingerprints import ArgumentHash, hash_arguments
 from ray_sched.code.hashes import NO_HASH
 from ray_sched.core.calls import keys, original_messages
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.errors import BadMessageError, KvsError, RefusedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.runtime import nesting
 from ray_sched.serialization.values import error_in, from_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -40,67 +52,126 @@ from ray_sched.wire.codec import parse
 
 HASHES: Final = "ray_sched/arguments/"
 
-Send = Callable[[OpenCall, Given], None]
+Submit = Callable[..., Future[Any]]
+"""Takes options, a function and its arguments, and makes a call."""
+
+
+class Comparison(NamedTuple):
+    """What compares the arguments of a call with those of the first call with its key."""
+
+    what: str
+    header: bytes
+    arguments: bytes
+    """Empty if none of them has a future."""
+
+    def first_hashes(self, read: Callable[[list[str]], Iterable[Any]]) -> list[pb.ArgumentHashes] | None:
+        """Return those of the call that has run; None if that is this call, or if they are not known.
+
+        `read` returns the values of keys in the store.
+        """
+        fields = header_of(self.header).fields
+        own = fields.hashes.values()
+        stored = [parse(pb.ArgumentHashes, each) for each in read([each.key for each in own]) if each]
+        calls = {each.call for each in stored}
+        if calls == {each.call for each in own}:
+            return None
+        if fields.first_hashes:
+            return fields.first_hashes[:]
+        return stored if len(calls) == 1 and len(stored) == min(len(own), stored[0].functions) else None
+
+    def check(self, first: list[pb.ArgumentHashes], result_of: Callable[[str], Any]) -> None:
+        """Raise RefusedError unless the arguments have these hashes. `result_of` gets a future's name."""
+        own = self._own_hashes(result_of)
+        unknown = {label for each in (*own, *first) for label, hash in _pairs(each) if hash == NO_HASH}
+        if _comparable(own, unknown) != _comparable(first, unknown):
+            raise RefusedError(f"call {self.what}: {keys.other_arguments(header_of(self.header))}")
+
+    def _own_hashes(self, result_of: Callable[[str], Any]) -> list[pb.ArgumentHashes]:
+        messages = pb.CallHeader.FromString(self.header).hashes
+        for name, arguments in arguments_in(parse_given(self.header, self.arguments)).items():
+            hashes = messages[name].hashes
+            for place, found in enumerate(hash_arguments(arguments, result_of)):
+                hashes[place] = hashes[place] or found.short
+        return [*messages.values()]
+
+
+def shared_result(result: Any, comparison: Comparison, results: Mapping[str, Any]) -> Any:
+    """Return the result of a key, unless a later call has other arguments. Stored jobs name this function."""
+    first = comparison.first_hashes(lambda keys: nesting.library().get(keys, deserialize=False).values())
+    if first is not None:
+        comparison.check(first, results.__getitem__)
+    return result
 
 
 class KeyedCalls:
     """Thread-safe."""
 
-    def __init__(self, kvs: KvsClient, table: OpenCalls, sender: Sender) -> None:
+    def __init__(
+        self, kvs: KvsClient, table: OpenCalls, sender: Sender, finder: Finder, submit: Submit
+    ) -> None:
         self._kvs = kvs
         self._table = table
         self._sender = sender
+        self._finder = finder
+        self._submit = submit
 
-    def prepare(self, call: OpenCall, given: Given, send: Send) -> None:
-        """Add the hashes to a call's header. `send` sends it anew, with other arguments."""
+    def prepare(self, call: OpenCall, given: Given) -> None:
+        """Add the hashes to a call's header."""
         by_function = arguments_in(given)
         hashes = {function: hash_arguments(arguments) for function, arguments in by_function.items()}
         named = {_lasting_name(call, name): arguments for name, arguments in by_function.items()}
-        call.change_header(arguments_hash=original_messages.hash_of(named, has_fingerprint=False))
+        call.change_header(
+            arguments_hash=original_messages.hash_of(named, has_fingerprint=False),
+            plain_hashes=_messages(call, by_function, hashes),
+        )
+        call.future.keyed, call.compared = call, NO_DEPENDENCIES
         if futures := call.dependencies.futures:
             places = sorted(
                 (_lasting_name(call, name), _labels_of_futures(by_function[name], hashes[name]))
                 for name in by_function
             )
             call.change_header(future_places=hashlib.sha256(repr(places).encode()).digest())
-            self._compare_later(call, by_function, hashes)
-            call.reshape = partial(self._send_results, {**futures}, send)
-        else:
-            call.reshape = self._offer_to_compare
+            call.compared = needs = ArgumentDependencies()  # `inputs.split` takes futures from the call
+            needs.futures, needs.files = {**futures}, call.dependencies.files
+            self._compare_later(call, ())
 
     # --- after a refusal ---
 
-    def _send_results(self, futures: dict[str, Future[Any]], send: Send, call: OpenCall) -> None:
-        """Send a call with the results in the places of its futures."""
-        given, header = _given(call.header, call.arguments), pb.CallHeader.FromString(call.header)
-        for name in "has_futures", "future_places", "hashes", "has_files":
-            header.ClearField(name)  # type: ignore[arg-type]
-        call.header, call.inputs, call.check = header.SerializeToString(), (), None
-        call.dependencies.futures, call.sent_at, call.has_files = futures, 0.0, False
-        self._table.sent.pop(call.future.id, None)
-        in_program.send_with_values(call, given, self._table, send)
-
-    def _offer_to_compare(self, call: OpenCall) -> None:
-        by_function = arguments_in(_given(call.header, call.arguments))
-        self._compare_later(
-            call, by_function, {name: hash_arguments(each) for name, each in by_function.items()}
-        )
+    def offer_to_compare(self, call: OpenCall, holder: pb.KeyHolder) -> None:
+        """Send a call again, which says that it compares its arguments with those of the holder."""
+        self._compare_later(call, holder.hashes)
         self._sender.send_again(call)
 
-    # --- comparing ---
+    def compare_inputs(self, call: OpenCall, holders: Mapping[str, pb.KeyHolder]) -> None:
+        """Send a call again, with stand-ins for the inputs with these names."""
+        needs = call.dependencies
+        for name, holder in holders.items():
+            if (joined := needs.futures[name].keyed) is not None:  # else it has ended meanwhile
+                needs.stand_ins[name] = self._stand_in(joined, holder, call.options)
+        self._sender.send_again(call)
 
-    def _compare_later(
-        self,
-        call: OpenCall,
-        by_function: Mapping[str, cb.Arguments],
-        hashes: Mapping[str, Sequence[ArgumentHash]],
-    ) -> None:
-        messages = _messages(call, by_function, hashes)
-        call.change_header(hashes=messages)
-        # It keeps the files of the arguments, and the futures, which `inputs.split` takes from the call.
-        needs = ArgumentDependencies()
-        needs.futures, needs.files = {**call.dependencies.futures}, call.dependencies.files
-        call.check = self._in_thread(partial(self._check, call, needs))
+    def _stand_in(self, joined: OpenCall, holder: pb.KeyHolder, of_reader: Options) -> Future[Any]:
+        """A stand-in lasts as long as the call that reads it."""
+        is_job = of_reader.detached or of_reader.key is not None
+        made = joined.comparisons = joined.comparisons or {}
+        if is_job not in made:
+            arguments = joined.arguments if joined.compared.futures else b""
+            if joined.has_files:
+                arguments = without_files(header_of(joined.header), arguments)
+            what = joined.future.what
+            comparison = Comparison(what, _for_comparison(joined, holder.hashes), arguments)
+            result = self._finder.future_of_job(what, holder.id, joined.timeout_s)
+            options = Options(
+                detached=is_job, retries=2, retry_on=(KvsError, TimedOutError), executor=of_reader.executor
+            )
+            made[is_job] = self._submit(options, shared_result, result, comparison, joined.compared.futures)
+        return made[is_job]
+
+    # --- comparing in the program ---
+
+    def _compare_later(self, call: OpenCall, first: Sequence[pb.ArgumentHashes]) -> None:
+        call.header = _for_comparison(call, first)
+        call.check = self._in_thread(partial(self._check, call))
 
     def _in_thread(self, check: Check) -> Check:
         """The thread that receives must not wait for the store."""
@@ -119,58 +190,47 @@ class KeyedCalls:
 
         return start
 
-    def _check(self, made: OpenCall, needs: ArgumentDependencies, waiting: OpenCall, result: Outcome) -> None:
+    def _check(self, made: OpenCall, waiting: OpenCall, result: Outcome) -> None:
         """End a call with the result of its key, unless that call had other inputs.
 
         `waiting` is the call that was `made`, or the one that watches its job.
         """
+        needs, what = made.compared, made.future.what
+        comparison = Comparison(what, made.header, made.arguments if needs.futures else b"")
         end = partial(self._table.end, waiting, result)
-        when_done = partial(
-            inputs.when_done, needs, made.future.what, fail=partial(self._table.fail, waiting)
-        )
+        when_done = partial(inputs.when_done, needs, what, fail=partial(self._table.fail, waiting))
+
+        def compare(first: list[pb.ArgumentHashes]) -> None:
+            comparison.check(first, cache(lambda name: from_value(inputs.value_of(needs.futures[name]))))
+            end()
+
         if (error := _error_in(result)) is not None:
             is_of_other_input = bool(error.input_id) and error.input_id not in needs.futures
-            if is_of_other_input and waiting is made and not made.has_lost_key:
-                when_done(partial(self._make_again, made))
+            if is_of_other_input and waiting is made and not made.is_repeated:
+                when_done(partial(self._sender.repeat, made))
             else:
                 end()
-        elif (first := self._hashes_of_first(made)) is None:
+        elif (first := comparison.first_hashes(self._read)) is None:
             end()
         else:
-            when_done(partial(_compare, made, needs.futures, first, end))
+            when_done(partial(compare, first))
 
-    def _make_again(self, call: OpenCall) -> None:
-        call.has_lost_key = call.dependencies.must_wait = True
-        self._sender.send_later(call, 0.0, is_new=True)
-
-    def _hashes_of_first(self, call: OpenCall) -> list[pb.ArgumentHashes] | None:
-        """Return those of the call that has run; None if that is this call, or if they are not known."""
-        own = header_of(call.header).fields.hashes.values()
-        found = self._kvs.get_many([each.key for each in own]).values()
-        stored = [
-            parse(pb.ArgumentHashes, each.value) for each in found if isinstance(each, LWW) and each.value
-        ]
-        calls = {each.call for each in stored}
-        if len(calls) != 1 or calls == {each.call for each in own}:
-            return None
-        return stored if len(stored) == min(len(own), stored[0].functions) else None
+    def _read(self, keys: list[str]) -> list[bytes]:
+        return [each.value for each in self._kvs.get_many(keys).values() if isinstance(each, LWW)]
 
 
-def _compare(
-    call: OpenCall,
-    futures: Mapping[str, Future[Any]],
-    first: list[pb.ArgumentHashes],
-    end: Callable[[], None],
-) -> None:
-    """Call `end` if the arguments of a call have these hashes, else raise RefusedError."""
-    header, by_function = header_of(call.header), arguments_in(_given(call.header, call.arguments))
-    result_of = cache(lambda name: from_value(inputs.value_of(futures[name])))
-    hashes = {name: hash_arguments(arguments, result_of) for name, arguments in by_function.items()}
-    own = [*_messages(call, by_function, hashes).values()]
-    unknown = {label for each in (*own, *first) for label, hash in _pairs(each) if hash == NO_HASH}
-    if _comparable(own, unknown) != _comparable(first, unknown):
-        raise RefusedError(f"call {call.future.what}: {keys.other_arguments(header)}")
-    end()
+def _for_comparison(call: OpenCall, first: Sequence[pb.ArgumentHashes]) -> bytes:
+    """Return a call's header with `hashes`, which its executor stores, and with `first_hashes`."""
+    fields = pb.CallHeader.FromString(call.header)
+    prefix = HASHES + hashlib.sha256(repr(keys.identity(header_of(call.header))).encode()).hexdigest()
+    for number, name in enumerate(sorted(fields.plain_hashes)):
+        message = fields.hashes[name]
+        message.CopyFrom(fields.plain_hashes[name])
+        message.key, message.call = f"{prefix}/{number}", call.future.id
+    fields.ClearField("plain_hashes")
+    fields.ClearField("first_hashes")
+    fields.first_hashes.extend(first)
+    return fields.SerializeToString(deterministic=True)
 
 
 def _pairs(message: pb.ArgumentHashes) -> Iterable[tuple[str, str]]:
@@ -189,17 +249,14 @@ def _messages(
     by_function: Mapping[str, cb.Arguments],
     hashes: Mapping[str, Sequence[ArgumentHash]],
 ) -> dict[str, pb.ArgumentHashes]:
-    prefix = HASHES + hashlib.sha256(repr(keys.identity(header_of(call.header))).encode()).hexdigest()
     return {
         name: pb.ArgumentHashes(
-            key=f"{prefix}/{number}",
-            call=call.future.id,
             function=_lasting_name(call, name),
             functions=len(by_function),
             labels=_labels(arguments),
             hashes=[each.short for each in hashes[name]],
         )
-        for number, (name, arguments) in enumerate(by_function.items())
+        for name, arguments in by_function.items()
     }
 
 
@@ -219,15 +276,6 @@ def _labels(arguments: cb.Arguments) -> list[str]:
 
 def _labels_of_futures(arguments: cb.Arguments, hashes: Sequence[ArgumentHash]) -> list[str]:
     return sorted(label for label, each in zip(_labels(arguments), hashes, strict=True) if not each.full)
-
-
-def _given(header: bytes, arguments: bytes) -> Given:
-    """Return the arguments of a sent call, without the results that were sent along."""
-    given: Given = (
-        parse(cb.DagCall, arguments) if header_of(header).is_dag else parse(cb.Arguments, arguments)
-    )
-    given.ClearField("inputs")
-    return given
 
 
 def _error_in(result: Outcome) -> cb.RemoteError | None:

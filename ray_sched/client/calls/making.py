@@ -23,6 +23,7 @@ from ray_sched.client.in_flight.futures import Futures
 from ray_sched.client.in_flight.leaving import Leaving
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import Feature, Peer
 from ray_sched.client.request_builders import (
     Continuation,
@@ -38,6 +39,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.errors import BadMessageError, CallCancelledError
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
 
@@ -246,6 +248,15 @@ class CallMaker:
         if not call.options.detached:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
 
+    def follow(self, call: OpenCall, advice: pb.Advice) -> None:
+        """Send a refused call in the form that the scheduler asks for."""
+        if advice.needs_values:
+            in_program.send_values_instead(call, self._table, self._send)
+        elif advice.to_compare:
+            self._keyed.compare_inputs(call, advice.to_compare)
+        else:
+            self._keyed.offer_to_compare(call, advice.holder)
+
     def _send(self, call: OpenCall, given: bytes | Given) -> None:
         call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
         if call.options.detached:
@@ -259,7 +270,7 @@ class CallMaker:
             call.change_header(continuation=given.continuation)
             given.ClearField("continuation")
         if call.options.key is not None:
-            self._keyed.prepare(call, given, self._send)
+            self._keyed.prepare(call, given)
         if any(value.shared for arguments in by_function.values() for value in arguments.values):
             self._files.serve()
             call.has_files = True
@@ -287,10 +298,11 @@ class CallMaker:
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
         id = accepted.raw().decode()
-        check, call.check = call.check, None
-        future = self._finder.future_of_job(
-            accepted.what, id, call.timeout_s, None if id == accepted.id else check
-        )
+        check = None if id == accepted.id else call.check
+        call.check = accepted.keyed = None
+        future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
+        if check is not None:
+            future.keyed = call
         future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
         return future
 

@@ -27,7 +27,8 @@ class OpenCall:
     options: Options = DEFAULTS
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
     inputs: Sequence[str] = ()
-    """The ids of the calls whose results the scheduler adds to its arguments."""
+    """The names of the calls whose results the scheduler adds to its arguments."""
+    aliases: Sequence[pb.InputAlias] = ()
     functions: Sequence[str] = ()
     """Those of a DAG that get arguments, in their order."""
     items: Items | None = None
@@ -46,10 +47,13 @@ class OpenCall:
     early_refusals = 0
     """How often the scheduler did not have a call of another client yet, which is an input."""
     check: Check | None = None
-    """Gets its result, and ends it. See `keyed.py`, also for the next two."""
-    reshape: Callable[[OpenCall], None] | None = None
-    """Sends it in another form after an `UnknownInputError`."""
-    has_lost_key = False
+    """Gets its result, and ends it. See `keyed.py`, also for the next three."""
+    compared: ArgumentDependencies = NO_DEPENDENCIES
+    """All its futures and files, until its arguments are compared."""
+    comparisons: dict[bool, Future[Any]] | None = None
+    """The calls that compare its arguments in the group, by whether they are jobs."""
+    is_repeated = False
+    """Whether it was made again, because the call with its key, or with that of an input, has not run."""
     failures = 0
     """Counted here only for results of original programs: see `peers/in_program.py`."""
     held: list[bytes | Lattice | LargeResult] | None = None
@@ -139,10 +143,9 @@ class OpenCalls:
 
     def remove(self, call: OpenCall) -> bool:
         """Forget a call. Returns whether it was open: then the caller has to end its future."""
-        if call.check is not None and call.wants_result:
-            call.check = (
-                None  # it refers to the call, which would keep large inputs until a collection of cycles
-            )
+        if call.future.keyed is not None and call.wants_result:
+            # They refer to the call, which would keep large inputs until a collection of cycles.
+            call.check = call.future.keyed = None
         was_sent = self.sent.pop(call.future.id, None) is not None
         return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.is_own)
 

@@ -10,7 +10,7 @@ from typing import Any
 from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
-from ray_sched.client.calls.keyed import KeyedCalls
+from ray_sched.client.calls.keyed import KeyedCalls, Submit
 from ray_sched.client.calls.large_results import LargeResults
 from ray_sched.client.calls.making import CallMaker
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
@@ -28,8 +28,12 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.streams import Items
 from ray_sched.core.calls.programs import ID_LENGTH
-from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
+
+
+def _without_functions(*given: Any) -> Future[Any]:
+    raise BadMessageError("this client registers no functions: give the result in place of the future")
 
 
 class Calls:
@@ -42,6 +46,7 @@ class Calls:
         renewals: Those of the parent process, after a fork.
         keys_in_use: See `JobNeeds`.
         before_exit: See `Leaving`.
+        submit: Calls a Python function. Only calls that have futures among their arguments need it.
     """
 
     def __init__(
@@ -54,6 +59,7 @@ class Calls:
         renewals: Renewals | None = None,
         keys_in_use: Callable[[], Iterable[str]] = tuple,
         before_exit: Callable[[], None] = lambda: None,
+        submit: Submit = _without_functions,
     ) -> None:
         connection, kvs, peer = contact.connection, contact.kvs, contact.peer
         self._connection = connection
@@ -73,7 +79,9 @@ class Calls:
             connection, kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
         )
         stored = StoredResults(connection, kvs)
-        self.sender = sender = Sender(connection, table, channel, self.renewals, self.large_arguments)
+        self.sender = sender = Sender(
+            connection, table, channel, self.renewals, self.large_arguments, self._on_advice
+        )
         self._receiver = receiver = AnswerReader(
             connection, table, channel, sender, stored, self.large_arguments, self.large_results,
             partial(retry, sender),
@@ -90,9 +98,10 @@ class Calls:
             keeps_files=peer.frees_files,
         )
         headers = Headers(connection, files, common, peer.check_options, shows_prints)
-        maker = CallMaker(
+        keyed = KeyedCalls(kvs, table, sender, self.finder, submit)
+        self._maker = maker = CallMaker(
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
-            self._leaving, self.needs, files, KeyedCalls(kvs, table, sender),
+            self._leaving, self.needs, files, keyed,
         )  # fmt: skip
         connection.subscribe(receiver.on_message, table.fail_sent)
 
@@ -111,6 +120,9 @@ class Calls:
 
     def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
         self.sender.on_refused(call, reply)
+
+    def _on_advice(self, call: OpenCall, advice: pb.Advice) -> None:
+        self._maker.follow(call, advice)
 
     def _on_stored(self, call: OpenCall, key: str) -> None:
         self._receiver.wait_for_key(call, key)

@@ -114,7 +114,7 @@ class Batches:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
         batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.sent_arguments])
         if call.inputs:
-            batch.inputs.add(ids=call.inputs)
+            batch.inputs.add(ids=call.inputs, aliases=call.aliases)
         what = f"call {call.future.what}"
         self._request(
             [batch],
@@ -150,7 +150,9 @@ class Batches:
             ids, arguments = [call.future.id for call in batch], [call.sent_arguments for call in batch]
             batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
             if any([call.inputs for call in batch]):
-                batches[-1].inputs.extend([pb.InputIds(ids=call.inputs) for call in batch])
+                batches[-1].inputs.extend(
+                    [pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in batch]
+                )
             all_ids += ids
         what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._request(batches, calls[0].timeout_s, what, partial(self._on_submitted, calls, all_ids))

@@ -62,6 +62,7 @@ class Finder:
         if ended_only and self._futures.is_open(name, timeout_s):
             raise _not_found(name)
         future: Future[Any] = Future(f"call {name!r}", name, None, *self._futures.links)
+        future.source_id = name
         call = OpenCall(future, b"", b"", timeout_s, None)
         if (known := self._table.sent.setdefault(name, call)) is not call:
             return known.future

@@ -18,6 +18,7 @@ from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.in_flight.stored_results import StoredResults
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
+from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
@@ -111,6 +112,8 @@ class AnswerReader:
         elif answer in _ORDERS:
             self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:
+            if place.key.startswith(ONCE):
+                call.future.source_id = place.key.removeprefix(ONCE)
             self._table.finish(call, partial(self._stored.read, place.key))
         else:
             self.wait_for_key(call, place.key)
@@ -175,6 +178,8 @@ class AnswerReader:
             if refused is None:
                 return False
             if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
+                return True
+            if value.error.input_id and self._sender.repeat_with_own_inputs(call):
                 return True
             return not isinstance(result, bytes) and self._retry(call, value, refused)
         except BadMessageError:  # the future reports it

@@ -9,12 +9,14 @@ from __future__ import annotations
 import random
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from ray_sched.client.calls import inputs
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.future import Future
 from ray_sched.client.in_flight.answer_stream import CONFIRM_S
 from ray_sched.client.in_flight.channel import Channel
 from ray_sched.client.in_flight.large_arguments import LargeArguments
@@ -29,16 +31,17 @@ from ray_sched.errors import (
     TimedOutError,
     UnknownInputError,
 )
-from ray_sched.wire.codec import RETRY_AFTER_MS
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.codec import RETRY_AFTER_MS, parse
 
 EARLY_S: Final = 0.05
-"""A call may overtake its input from another client. Then it is sent again after this time..."""
+"""A call may reach the scheduler before its input. Then it is sent again after this time..."""
 EARLY_REFUSALS: Final = 4
-"""...so often. After that, it waits in the program: the input may be in another group."""
+"""...so often if the input is another client's. After that, it waits here: that may be in another group."""
 
 
 class Sender:
-    """Thread-safe."""
+    """Thread-safe. `on_advice` gets a refused call that it has to send in another form."""
 
     def __init__(
         self,
@@ -47,7 +50,9 @@ class Sender:
         channel: Channel,
         renewals: Renewals,
         large_arguments: LargeArguments,
+        on_advice: Callable[[OpenCall, pb.Advice], None],
     ) -> None:
+        self._on_advice = on_advice
         self._connection = connection
         self._table = table
         self._channel = channel
@@ -65,10 +70,10 @@ class Sender:
         if call.dependencies.futures and not self._has_inputs(call):
             return
         self._large_arguments.prepare(call)
+        call.sent_at, call.is_accepted = time.monotonic(), False
         if not call.wants_result:
             self._hand_over(call)
             return
-        call.sent_at, call.is_accepted = time.monotonic(), False
         table.sent[future.id] = call
         try:
             self._channel.send(call)
@@ -92,19 +97,19 @@ class Sender:
     def _has_inputs(self, call: OpenCall) -> bool:
         """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
         needs = call.dependencies
-        found = inputs.split(needs, self._table)
+        found = inputs.split(needs, self._table, self._connection.host)
         if found is None:
             call.sent_at = 0.0
             fail = partial(self._table.fail, call)
             inputs.when_done(needs, call.future.what, partial(self._resolve, call), fail)
             return False
-        call.inputs, results = found
+        call.inputs, call.aliases, results = found
         call.arguments += results
         return True
 
     def _resolve(self, call: OpenCall) -> None:
         """Send a call whose futures are done, with those results that the scheduler may not have."""
-        call.inputs, results = inputs.resolved(call.dependencies)
+        call.inputs, call.aliases, results = inputs.resolved(call.dependencies)
         call.arguments += results
         self.send(call)
 
@@ -177,24 +182,52 @@ class Sender:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
         if isinstance(error, NoSuchLimitError):
             return self._renew_limit(call)
-        return isinstance(error, UnknownInputError) and self._mend_inputs(call)
+        if not isinstance(error, UnknownInputError):
+            return False
+        if not error.advice:
+            return self._mend_inputs(call)
+        try:
+            self._on_advice(call, parse(pb.Advice, error.advice))
+        except Exception as failure:
+            self._table.fail(call, failure)
+        return True
 
     def _mend_inputs(self, call: OpenCall) -> bool:
         needs = call.dependencies
-        may_come = any(inputs.is_of_other_client(each, self._table) for each in needs.futures.values())
-        if may_come and call.early_refusals < EARLY_REFUSALS:
+        futures = (needs.futures | needs.stand_ins).values()
+        may_come = any(inputs.is_of_other_client(each, self._table) for each in futures)
+        if any(self._comes_after(each, call) for each in futures):
+            self._connection.call_later(EARLY_S, partial(self.send_again, call))
+        elif may_come and call.early_refusals < EARLY_REFUSALS:
             call.early_refusals += 1
             self._connection.call_later(EARLY_S, partial(self.send_again, call))
-        elif (reshape := call.reshape) is not None:
-            call.reshape = None
-            reshape(call)
-        elif needs.futures:
+        elif futures:
             needs.refusals += 1
             needs.must_wait = True
             self.send_later(call, 0.0)
         else:
             return False
         return True
+
+    def _comes_after(self, future: Future[Any], call: OpenCall) -> bool:
+        """Return whether an input was sent again after a call, or may be."""
+        source = self._table.sent.get(future.id)
+        return source is not None and (not source.is_accepted or source.sent_at > call.sent_at)
+
+    def repeat_with_own_inputs(self, call: OpenCall) -> bool:
+        """Make a call again that has failed with an input, if it had a stand-in for that. The stand-in fails
+        with the call that has the key, whereas the input then runs itself. Return whether it is made."""
+        needs = call.dependencies
+        sources = filter(None, map(self._table.unfinished.get, needs.futures.values()))
+        if not needs.stand_ins and not any(each.is_repeated for each in sources):
+            return False
+        self.repeat(call)
+        return True
+
+    def repeat(self, call: OpenCall) -> None:
+        """Make a call again that has not run, when its inputs have succeeded."""
+        call.is_repeated = call.dependencies.must_wait = True
+        self.send_later(call, 0.0, is_new=True)
 
     def send_again(self, call: OpenCall) -> None:
         """Send a call now that the scheduler may have: it accepts an id, and a key, only once."""

@@ -9,10 +9,16 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, Final
 
 from ray_sched.client.calls import inputs
-from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in, put_nested_results
+from ray_sched.client.calls.arguments import (
+    ArgumentDependencies,
+    Given,
+    arguments_in,
+    parse_given,
+    put_nested_results,
+)
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.future import Future
@@ -23,7 +29,14 @@ from ray_sched.errors import ExecutionError, RefusedError, Retry
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import from_value
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+
+_OF_ARGUMENTS: Final = (
+    "has_futures", "can_send_values", "has_files", "continuation", "future_places", "hashes", "plain_hashes",
+    "first_hashes",
+)  # fmt: skip
+"""The fields of a header that depend on how the arguments are sent."""
 
 
 def send_with_values(
@@ -40,6 +53,19 @@ def send_with_values(
     inputs.when_done(needs, call.future.what, on_done, partial(table.fail, call))
 
 
+def send_values_instead(call: OpenCall, table: OpenCalls, send: Callable[[OpenCall, Given], None]) -> None:
+    """As `send_with_values`, for a call that the scheduler has refused with its futures."""
+    given, header = parse_given(call.header, call.arguments), pb.CallHeader.FromString(call.header)
+    if isinstance(given, cb.DagCall) and header.HasField("continuation"):
+        given.continuation.CopyFrom(header.continuation)
+    for name in _OF_ARGUMENTS:
+        header.ClearField(name)  # type: ignore[arg-type]
+    call.header, call.inputs, call.aliases, call.check = header.SerializeToString(), (), (), None
+    call.dependencies.stand_ins, call.sent_at, call.has_files = {}, 0.0, False
+    table.sent.pop(call.future.id, None)
+    send_with_values(call, given, table, send)
+
+
 def wait_unless_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
     """Let a job wait here, and get the values, unless its open and large inputs are jobs."""
     for name, future in needs.futures.items():
@@ -52,7 +78,9 @@ def wait_unless_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) 
 
 def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:
     """Put results into a call's message in the places of their futures."""
-    results = {name: inputs.value_of(future) for name, future in futures.items()}
+    results = {name: cb.Value.FromString(result) for name, result in given.inputs.items()}
+    results |= {name: inputs.value_of(future) for name, future in futures.items()}
+    given.ClearField("inputs")
     while True:
         for arguments in arguments_in(given).values():
             with placeholders.using(placeholders.reading, cache(lambda name: from_value(results[name]))):

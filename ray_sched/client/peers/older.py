@@ -22,7 +22,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS, TAKES_INPUTS
+from ray_sched.wire.message_types import DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
@@ -48,28 +48,56 @@ def peer_of(about: str) -> Peer:
     if OWNS_CALLS not in words:
         return OriginalPeer()
     named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
-    if named and ONLY_OURS in words:
-        return Peer(named[0], is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
-    unnamed = JOB_OPTIONS if HAS_JOBS in words else FIRST_OPTIONS
-    return OlderPeer(named[0] if named else unnamed, words)
+    if not named:
+        return OlderPeer(JOB_OPTIONS if HAS_JOBS in words else FIRST_OPTIONS, words)
+    kind = Peer if ONLY_OURS in words else MixedPeer
+    return kind(named[0], is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
 
 
 def own_peer(*, is_durable: bool = False) -> Peer:
     """Return the peer for an actor of a group. It starts before any executor, and original ones may come."""
-    return OlderPeer(NAMES, [HAS_JOBS, GIVEN_VALUES, *([DURABLE] if is_durable else [])])
+    return MixedPeer(is_durable=is_durable)
+
+
+class MixedPeer(Peer):
+    """A group of this version that has original programs, or may get them.
+
+    Its scheduler decides for each call whether it needs values in the places of futures.
+    """
+
+    splits_code = False
+
+    def __init__(
+        self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
+    ) -> None:
+        super().__init__(options, is_durable=is_durable, frees_files=frees_files)
+        self.takes_stored_arguments = False
+
+    def stay_bytes(self, is_near: bool) -> int:
+        return super().stay_bytes(is_near) if is_near else 0
+
+    def ip_for_files(self, open_ip: str) -> str:
+        return ""
+
+    def send_with_futures(
+        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+    ) -> None:
+        call.change_header(can_send_values=True)
+        super().send_with_futures(call, given, table, send)
 
 
 class OlderPeer(Peer):
-    """Our scheduler, of an earlier version or with original programs. `words` are those of its greeting."""
+    """Our scheduler, of an earlier version. `words` are those of its greeting."""
+
+    takes_aliases = False
 
     def __init__(self, options: Collection[str], words: Collection[str]) -> None:
-        super().__init__(options, is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
-        self.takes_stored_arguments = False
+        super().__init__(options, is_durable=DURABLE in words, frees_files=False)
         self.splits_code = self._has_only_ours = ONLY_OURS in words
-        self._words = words
+        self._has_jobs = HAS_JOBS in words
 
     def why_not(self, feature: Feature) -> str:
-        if feature is Feature.JOBS and HAS_JOBS not in self._words:
+        if feature is Feature.JOBS and not self._has_jobs:
             return "this group has an earlier version of ray_sched: upgrade it for jobs"
         return ""
 
@@ -82,26 +110,14 @@ class OlderPeer(Peer):
     def send_with_futures(
         self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
     ) -> None:
-        if self._takes_inputs(call, given, table):
+        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
+        if self._has_only_ours and call.options.key is None and not is_continued:
             super().send_with_futures(call, given, table, send)
         else:
             in_program.send_with_values(call, given, table, send)
 
-    def _takes_inputs(self, call: OpenCall, given: Given, table: OpenCalls) -> bool:
-        if TAKES_INPUTS in self._words:
-            return not _has_dag(call, table)
-        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
-        return self._has_only_ours and call.options.key is None and not is_continued
-
     def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
-        if TAKES_INPUTS not in self._words:
-            in_program.wait_unless_jobs(call.dependencies, table.sent)
-
-
-def _has_dag(call: OpenCall, table: OpenCalls) -> bool:
-    """Return whether a call or one of its open inputs is that of a DAG, which original executors may hold."""
-    calls = [call, *map(table.unfinished.get, call.dependencies.futures.values())]
-    return any(each is not None and header_of(each.header).is_dag for each in calls)
+        in_program.wait_unless_jobs(call.dependencies, table.sent)
 
 
 class OriginalChannel(Channel):

@@ -45,6 +45,8 @@ class Peer:
     channel_type: ClassVar[type[Channel]] = Channel
     splits_code = True
     """Whether all executors load a function from several parts, or from a call's header."""
+    takes_aliases = True
+    """Whether it finds inputs whose names are not their ids."""
 
     def __init__(
         self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
@@ -121,6 +123,7 @@ class Peer:
     ) -> None:
         """Send a call that has futures among its arguments."""
         call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)
+        call.dependencies.takes_aliases = self.takes_aliases
         send(call, given)
 
     def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
@@ -191,3 +192,8 @@ class FunctionMaker(Session):
         if name is not None:
             registration.register()
         return RemoteFunction(self, registration, consistency, options=options)
+
+    def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
+        registration = Registration(self, function, None, plain, kind=options.executor or "")
+        remote: RemoteFunction[..., Any] = RemoteFunction(self, registration, options=options)
+        return remote(*args)

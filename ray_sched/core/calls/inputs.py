@@ -13,7 +13,7 @@ with each run. It fails with the first input that fails, without an attempt.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.blobs import LOST, Blob, Blobs, why_not_again
@@ -193,6 +193,7 @@ class Inputs:
     def on_missed(self, call: Call, id: str, answer: bytes, now: float) -> InputError | None:
         """An executor could not fetch an input from where `answer` says. Hold the call, or return why it
         fails."""
+        id = call.header.fields.input_ids.get(id, id)
         source = self._table.calls.get(id)
         blob = None if source is None else self._blobs.of.get(source)
         if blob is not None:
@@ -260,6 +261,8 @@ class Inputs:
             answers[each.id] = self.answer_of(each)
             if (blob := self._blobs.of.get(each)) is not None and not blob.is_lost:
                 self._blobs.copy_to(blob, ip, now)
+        if ids := call.header.fields.input_ids:
+            answers = _by_name(answers, ids)
         return cb.Arguments(inputs=answers).SerializeToString()
 
     def answer_of(self, source: Call) -> bytes:
@@ -270,6 +273,13 @@ class Inputs:
             return self._blobs.answer(blob)
         has_failed = not source.has_succeeded  # when it was made again
         return NOT_READY if has_failed or answer_forms.is_blob(source.answer) else source.answer
+
+
+def _by_name(answers: dict[str, bytes], ids: Mapping[str, str]) -> dict[str, bytes]:
+    """Return answers by the names that the arguments have for them. Those of steps keep their ids."""
+    named = {*ids.values()}
+    of_steps = {id: answer for id, answer in answers.items() if id not in named}
+    return of_steps | {name: answers[id] for name, id in ids.items() if id in answers}
 
 
 def _share_a_rule(one: Call, other: Call) -> bool:

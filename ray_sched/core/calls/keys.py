@@ -16,10 +16,11 @@ from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.states import RunsSteps, Sent
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
+from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse
+from ray_sched.wire.codec import advised, parse
 
 REMEMBERED_S: Final = 3600.0
 """The default of `key_ttl_s`, and the longest time that an ended call stays in memory for its key."""
@@ -49,8 +50,13 @@ class CallKeys:
         if call is None and len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
         if call is not None:
-            _compare(call.header, header)
+            _compare(call, header)
         return call
+
+    def shared_with(self, header: Header) -> Call | None:
+        """Return the call that has a header's key, unless it is known to have had other arguments."""
+        call = self._calls.get(identity(header))
+        return None if call is None or _have_other_arguments(call.header, header) else call
 
     def add(self, call: Call, now: float) -> None:
         """Give a call its key. Another call that has it loses it."""
@@ -123,16 +129,39 @@ def other_arguments(header: Header) -> BadMessageError:
     )
 
 
-def _compare(holder: Header, new: Header) -> None:
+def are_compared_later(holder: Header, new: Header) -> bool:
+    """Return whether futures hide some arguments of two calls with one key."""
+    return bool(holder.fields.future_places or new.fields.future_places)
+
+
+def for_comparison(holder: Call) -> pb.KeyHolder | None:
+    """Return what a later comparison needs; None if the call has only one hash of all its arguments."""
+    fields = holder.header.fields
+    if fields.hashes:
+        return pb.KeyHolder(id=holder.id)
+    hashes = [fields.plain_hashes[name] for name in sorted(fields.plain_hashes)]
+    return pb.KeyHolder(id=holder.id, hashes=hashes) if hashes else None
+
+
+def _have_other_arguments(holder: Header, new: Header) -> bool:
+    first, second = holder.fields, new.fields
+    return first.future_places == second.future_places and first.arguments_hash != second.arguments_hash
+
+
+def _compare(holder: Call, new: Header) -> None:
     """Compare what is known of the arguments of two calls. The new one's client compares the inputs."""
-    if holder.fields.future_places == new.fields.future_places:
-        if holder.fields.arguments_hash != new.fields.arguments_hash:
-            raise other_arguments(new)
-    elif not (holder.fields.hashes and new.fields.hashes):
-        raise UnknownInputError(
-            f"a call of {new.name!r} with the key {new.key!r} had futures as other arguments than this one, "
-            "so they cannot be compared: use another key"
-        )
+    if _have_other_arguments(holder.header, new):
+        raise other_arguments(new)
+    if not are_compared_later(holder.header, new):
+        return
+    needed = for_comparison(holder)
+    if needed is not None and new.fields.hashes and new.fields.first_hashes[:] == needed.hashes[:]:
+        return
+    raise advised(
+        f"a call of {new.name!r} with the key {new.key!r} had futures as other arguments than this one, "
+        "so they cannot be compared: use another key",
+        pb.Advice(holder=needed, needs_values=needed is None).SerializeToString(),
+    )
 
 
 def _has_failed_with_input(call: Call) -> bool:

@@ -182,7 +182,7 @@ class Accepting:
         self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
     ) -> None:
         """Raises the reason for a refusal."""
-        self._check_inputs(header, inputs)
+        self._check_inputs(header, inputs, now)
         is_held = not all(self._table.calls[name].is_over for name in inputs)
         if not self._fitting(header, [arguments], now, is_held=is_held):
             raise self._why_full(header)
@@ -207,7 +207,7 @@ class Accepting:
         if header.is_ruled and header.is_continued:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
 
-    def _check_inputs(self, header: Header, inputs: tuple[str, ...]) -> None:
+    def _check_inputs(self, header: Header, inputs: tuple[str, ...], now: float) -> None:
         if len({*inputs}) < len(inputs):
             raise BadMessageError("the inputs of a call have to differ")
         if header.key and not header.fields.hashes:  # later calls with the key could not be compared
@@ -218,6 +218,8 @@ class Accepting:
             found = self._table.calls.get(name)
             if found is None or found.header.is_step:
                 raise UnknownInputError(f"the scheduler does not have the call {name[:100]!r}")
+            if header.fields.can_send_values and self._dispatcher.is_for_originals(found, now):
+                raise UnknownInputError(f"original executors do not report the end of the call {name!r}")
 
     def _fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
         if header.is_delayed and self.due_at(header, now) - now > self._pauses.longest_timer_s:

@@ -50,7 +50,7 @@ from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, 
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
-from ray_sched.wire.codec import parse
+from ray_sched.wire.codec import advised, parse
 
 NO_EXECUTOR_S: Final = 60.0
 """Time that calls wait while no executor is known that could run them, and no further one is going to start:
@@ -58,6 +58,7 @@ it may be restarting."""
 PIN_PAUSE_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
+NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
 MAX_RUNS_AT_ONCE: Final = 200
 """Messages that are sent before the Ingress looks at its ports again."""
 
@@ -116,13 +117,34 @@ class Dispatcher:
     # --- into the queue ---
 
     def check(self, header: Header, now: float) -> None:
-        """Raise BadMessageError if a new call would go to original executors, and lose a guarantee there."""
+        """Raise BadMessageError if a new call would go to original executors, and lose a guarantee there.
+
+        Raise UnknownInputError if it can go there once its client has put values in the places of futures.
+        """
         if not self._originals.are_known:
             return
         if not header.is_dag:
             self._originals.check_function(header, self._kind_of(header), now)
         elif (plan := self.plans.get(header.name)) is not None:
             self._originals.check_dag(header, plan, now)
+        if header.fields.can_send_values and self._lacks_ours(header, now):
+            raise advised("original executors read no inputs", NEEDS_VALUES)
+
+    def is_for_originals(self, call: Call, now: float) -> bool:
+        """Return whether original executors have an open call, or will get it."""
+        if isinstance(call.state, HandedOver):
+            return True
+        return self._originals.are_known and not call.has_ended and self._lacks_ours(call.header, now)
+
+    def _lacks_ours(self, header: Header, now: float) -> bool:
+        if not header.is_dag:
+            return not self._originals.has_ours(self._kind_of(header), now)
+        names, continuation = [header.name], header.fields.continuation
+        while continuation.name:
+            names.append(continuation.name)
+            continuation = continuation.call.continuation
+        plans = [self.plans[name] for name in names if name in self.plans]
+        return not all(self._originals.runs_on_ours(plan, now) for plan in plans)
 
     def has_room(self, header: Header, now: float) -> bool:
         """Return whether a new call would not have to wait."""

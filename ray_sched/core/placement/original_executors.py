@@ -60,7 +60,7 @@ class OriginalExecutors:
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
         """Raise BadMessageError if a new call has only original executors, and would lose a guarantee."""
-        if not self._has_ours(kind, now) and (promise := self._promise_of(header, [header.name])):
+        if not self.has_ours(kind, now) and (promise := self._promise_of(header, [header.name])):
             executors = self._table.executors.values()
             if any(each.reported and each.kind == kind for each in executors):
                 raise BadMessageError(
@@ -80,7 +80,7 @@ class OriginalExecutors:
     def may_run(self, call: Call, kind: str, now: float) -> bool:
         """Return whether an original executor may get the call of a function."""
         header = call.header
-        if self._has_ours(kind, now):
+        if self.has_ours(kind, now):
             return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
         return not header.is_step and not self._needs_ours(call, [header.name])
 
@@ -112,7 +112,8 @@ class OriginalExecutors:
     def _traits_of(self, function: str) -> Traits:
         return traits_of(function, self._traits)
 
-    def _has_ours(self, kind: str, now: float) -> bool:
+    def has_ours(self, kind: str, now: float) -> bool:
+        """Return whether our executors of a kind are there, or will come."""
         table = self._table
         if table.reporting[kind].items or self._may_come(kind, now):
             return True
@@ -140,7 +141,7 @@ class OriginalExecutors:
                 is_on_ours = True
             else:
                 is_free = self._traits_of(function.name) == OUR_FUNCTION
-                is_on_ours = is_free and self._has_ours(function.kind, now)
+                is_on_ours = is_free and self.has_ours(function.kind, now)
             if not is_on_ours:
                 return False
         return True

@@ -22,7 +22,7 @@ def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) 
     """`arguments` are the objects of the request's `Arguments.values`, before the function changes them."""
     header = request.header
     function = request.function if header.is_dag or header.is_step else ""
-    if function not in header.fields.hashes:
+    if function not in header.fields.hashes or header.fields.first_name:  # a continuation has other arguments
         return
     message = pb.ArgumentHashes()
     message.CopyFrom(header.fields.hashes[function])

@@ -1,0 +1,63 @@
+"""Finds the inputs of a new call whose names are not their ids: see `InputAlias` in calls.proto.
+
+A call that has joined another one by its key is not in the table, so the call with the key takes its place.
+That needs equal arguments. If futures hide them, the input stays unknown, and the refusal says so.
+"""
+
+from __future__ import annotations
+
+from ray_sched.core.calls import keys
+from ray_sched.core.calls.call import Header, header_of
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.errors import RaySchedError, UnknownInputError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.codec import advised
+
+
+class NamedInputs:
+    """The inputs of one call. Calls that are only rows come back into the table. Raises BadMessageError."""
+
+    def __init__(self, ledger: Ledger, given: pb.InputIds, now: float) -> None:
+        self._ledger = ledger
+        self._advice = pb.Advice()
+        self._ids = {name: name for name in given.ids}
+        for alias in given.aliases:
+            if alias.name in self._ids:
+                self._ids[alias.name] = self._id_of(alias, now)
+
+    @property
+    def ids(self) -> list[str]:
+        return [*dict.fromkeys(self._ids.values())]
+
+    def noted_in(self, header: Header) -> Header:
+        """Return the call's header with the names of its inputs, if the executor needs these."""
+        if all(name == id for name, id in self._ids.items()):
+            return header
+        fields = pb.CallHeader.FromString(header.raw)
+        fields.input_ids.update(self._ids)
+        return header_of(fields.SerializeToString(deterministic=True))
+
+    def explained(self, error: RaySchedError) -> RaySchedError:
+        """Return the call's refusal, with the inputs whose arguments its client has to compare."""
+        if isinstance(error, UnknownInputError) and not error.advice and self._advice.to_compare:
+            return advised(str(error), self._advice.SerializeToString())
+        return error
+
+    def _id_of(self, alias: pb.InputAlias, now: float) -> str:
+        """Return `alias.id` if there is no such call."""
+        ledger = self._ledger
+        if not alias.header:
+            found = ledger.find(alias.id, now)
+            return alias.id if found is None else found.id
+        if ledger.recall_id(alias.id, now) is not None:
+            return alias.id
+        joined = Header(alias.header)
+        ledger.prepare(joined, [], now)
+        holder = ledger.owner.results.keys.shared_with(joined)
+        if holder is None:
+            return alias.id
+        if not keys.are_compared_later(holder.header, joined):
+            return holder.id
+        if (needed := keys.for_comparison(holder)) is not None:
+            self._advice.to_compare[alias.name].CopyFrom(needed)
+        return alias.id
