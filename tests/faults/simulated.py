@@ -94,6 +94,7 @@ class Simulation:
         self.programs = [Program(world, number) for number in (1, 2)]
         self.original_program = OriginalProgram(world)
         self.pipelines = Pipelines(world, self.executors, self.programs) if has_pipelines else None
+        world.pipelines = self.pipelines
         self._last_planned = world.now + FAULTY_S
         world.limits = Limits(world) if seed % 8 in (1, 5, 6) else None
         self._kill_at = kill_at
@@ -194,8 +195,7 @@ class Simulation:
                 self._last_planned = max(self._last_planned, self.world.now + at_s + FAULTY_S)
             program.after(at_s, program.call, work)
             if work.options.key:
-                for each in program, other:
-                    each.after(self._later(at_s), each.call, work)
+                self._plan_same_key(work, program, other, at_s)
             if (work.options.key or work.options.detached) and not work.result_key and rng.random() < 0.5:
                 other.after(self._later(at_s), other.find, work)
             if self.world.jobs and work.options.detached:
@@ -204,6 +204,13 @@ class Simulation:
                 scopes = [pb.Cancellation.WAITING, pb.Cancellation.RUNNING]
                 scope = pb.Cancellation.STREAM if work.is_stream else rng.choice(scopes)
                 program.after(at_s + rng.choice([0.0, 0.01, 0.3]), program.cancel, work, scope)
+
+    def _plan_same_key(self, work: Work, program: Program, other: Program, at_s: float) -> None:
+        program.after(again_s := self._later(at_s), program.call, work)
+        if self.pipelines is not None:
+            self.pipelines.plan_again(work, program, again_s)
+        if not work.inputs:  # only the first program has their futures
+            other.after(self._later(at_s), other.call, work)
 
     def _plan_operator(self, work: Work, at_s: float) -> None:
         jobs = self.world.jobs

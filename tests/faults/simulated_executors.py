@@ -214,6 +214,8 @@ class Executor(_AnyExecutor):
             for write in orders.writes:
                 self._keeping += 1
                 self.after(self.world.rng.choice([0.001, 0.3]), self._write, write)
+            if orders.writes and self.world.pipelines is not None:
+                self.world.pipelines.on_write(self.machine)
 
     def _write(self, order: pb.BlobWrite) -> None:
         self._keeping -= 1
@@ -310,10 +312,14 @@ class Executor(_AnyExecutor):
                 self._of_steps[request, id] = cb.Value.FromString(result)
                 continue
             sources.append(source := self.world.named[id])
+            is_shared = request.header.fields.input_ids.get(id, id) != id
+            self.world.seen["an input has joined another call"] += is_shared
             require(b"ERROR" not in result and source.is_right(result), "an input is right", work, result)
         if request.is_first:
             require({*sources} == {*work.inputs}, "a call gets all its inputs", work, sources)
             self.world.seen["a call runs with inputs"] += bool(sources)
+            self.world.seen["a call with a key has inputs"] += bool(sources and work.options.key)
+            self.world.seen["a call with a continuation has inputs"] += bool(sources and work.continuation)
         return None
 
     def _end_and_work(self, request: RunRequest, outcome: pb.Outcome) -> None:

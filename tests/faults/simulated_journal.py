@@ -99,6 +99,8 @@ class Rules:
         self.works: dict[str, Work] = {}
         """By the ids of the accepted calls."""
         self.ended: set[str] = set()
+        self.answered: set[str] = set()
+        """The calls whose callers have their results."""
         self.sent_at: dict[str, float] = {}
         self.given_up: set[tuple[int, int]] = set()
         """The sessions and numbers of the runs whose executors have counted as gone."""
@@ -121,17 +123,24 @@ class Rules:
             case table.CANCELLED if work:
                 work.renewals += bool(work.options.key)
             case table.MADE_AGAIN if work:
+                self._check_unanswered(id, work)
                 self.ended.remove(id)
                 work.was_made_again = True
                 check_loss(work, self._world)
             case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
                 self._world.seen["a large result is lost before it is stored"] += 1
+                require(work.is_for_store, "a call ends once", id)
+                self._check_unanswered(id, work)
                 require(not change.may_repeat, "a lost result is made again", work)
                 check_loss(work, self._world)
                 work.endings.append(change.answer)
                 work.has_failed = True
             case table.ENDED if work:
                 self._check_end(work, change)
+
+    def _check_unanswered(self, id: str, work: Work) -> None:
+        """A result for the store is lost on its way. No program may have seen that end of its call."""
+        require(not (work.is_for_store and id in self.answered), "a call ends once", id, work)
 
     def on_journal_lost(self, rows: Mapping[str, Row]) -> None:
         """The head's machine has failed, and these rows are left."""
@@ -143,6 +152,7 @@ class Rules:
             elif not rows[id].ended_at:
                 work.was_made_again |= id in self.ended and is_blob(work.endings[-1])  # it was not stored yet
                 self.ended.discard(id)
+                self.answered.discard(id)
                 answers = cb.Arguments.FromString(rows[id].inputs).inputs
                 work.ready_inputs = [self._world.named[each] for each in answers if answers[each]]
             else:
@@ -150,6 +160,7 @@ class Rules:
 
     def _forget(self, id: str) -> None:
         del self.works[id]
+        self.answered.discard(id)
         self.ended.discard(id)
         if self._world.limits:
             self._world.limits.on_forgotten(id)
@@ -177,6 +188,7 @@ class Rules:
         work = self.works[change.id] = world.work_in(change.arguments)
         work.is_lost = True
         self.ended.discard(change.id)
+        self.answered.discard(change.id)
 
     def _on_sent(self, id: str, now: float) -> None:
         self.sent_at[id], whole = now, id.partition("/")[0]
@@ -232,6 +244,7 @@ class Rules:
     def _check_input_error(self, work: Work, remote: cb.RemoteError, error: str) -> None:
         source = self._world.named[remote.input_id]
         self._world.seen["a call fails with its input"] += 1
+        work.renewals += bool(work.options.key)
         require(work.needs(source), "an error names an input of its call", work, source)
         if remote.cause != cb.RemoteError.RESULT_LOST:
             require(source.has_failed, "an error names the call that has caused it", work, source)

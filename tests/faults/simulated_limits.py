@@ -9,7 +9,7 @@ from typing import Any, Final
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.rules import LimitSettings
 from tests.faults import simulated_table as table
-from tests.faults.simulated_world import World, require
+from tests.faults.simulated_world import Work, World, require
 
 LIMITS: Final = {
     "one": LimitSettings(1, 0, 0.0),
@@ -78,15 +78,15 @@ class Limits:
             self._check_order(request.id, self._joined[options.lock])
 
     def _check_order(self, id: str, calls: dict[str, tuple[float, int]]) -> None:
-        """A result that is made again is outside the order. So is a call that has not joined here: a refused
-        job that has come back, or one whose time the clock may move."""
+        """A result that is made again for its readers is outside the order. So is a call that has not joined
+        here: a refused job that has come back, or one whose time the clock may move."""
         rules = self._world.ingress.rules
         self._begun.add(id)
-        for other in [] if rules.works[id].was_made_again or id not in calls else calls:
+        for other in [] if _is_outside(rules.works[id]) or id not in calls else calls:
             if calls[other] > calls[id]:
                 self._world.seen["a call waits for a lock"] += 1
                 require(other not in self._begun, "a lock keeps its order", id, other)
-            elif other != id and not rules.works[other].was_made_again:
+            elif other != id and not _is_outside(rules.works[other]):
                 require(other in rules.ended, "a lock keeps its order", other, id)
 
     def check_free(self) -> None:
@@ -97,3 +97,7 @@ class Limits:
         while used := table.used_limits_and_locks(world.ingress.handler.owner):
             require(world.now < until, "no slot and no lock is lost", used)
             world.run(world.now + 1)
+
+
+def _is_outside(work: Work) -> bool:
+    return work.was_made_again and not work.is_for_store

@@ -12,6 +12,7 @@ from ray_sched.core.calls.destination import ONCE
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_programs import Program
 from tests.faults.simulated_world import Work, World, require
 
@@ -51,12 +52,17 @@ class Pipelines:
         rng, earlier = self._world.rng, self._planned[program]
         work.is_large = not work.is_stream and rng.random() < 0.7 and not work.has_several_sinks
         sources = [each for each in earlier if not each.is_stream][-3:]
-        if sources and may_have_inputs and not (work.options.key or work.continuation):
+        if sources and may_have_inputs:
             work.inputs = rng.sample(sources, min(len(sources), rng.choice([1, 1, 2, 3])))
             at_s = max(earlier[each] for each in work.inputs) + rng.choice([1e-6, 1e-6, 0.01, 0.5, 1.5])
             at_s = max(at_s, LATE_CALL_S * rng.uniform(0.2, 1.2)) if rng.random() < 0.4 else at_s
         earlier[work] = at_s
         return at_s
+
+    def plan_again(self, work: Work, program: Program, at_s: float) -> None:
+        """A program makes a further call with a key. It keeps the futures of the inputs until then."""
+        planned = self._planned[program]
+        planned[work] = max(planned[work], at_s)
 
     def plan_futures(self) -> float:
         """Let programs read and drop futures, after the last call with each. Return the latest time."""
@@ -79,9 +85,7 @@ class Pipelines:
         at, lasts_s = world.now, rng.choice([2.0, 12.0])
         match rng.randrange(7):
             case 0 | 1:
-                for executor in machine.executors:
-                    world.at(at, executor.vanish)
-                    world.at(at + rng.random(), self._ingress.on_verdict, executor, 0)
+                self._lose(machine)
             case 2:
                 for executor in machine.executors:
                     world.at(at, executor.cut_off, lasts_s)
@@ -94,6 +98,17 @@ class Pipelines:
             case 6:
                 world.at(at, world.store.fill, at + lasts_s)
                 world.at(at, self._retire, machine.executors[-1], 20)
+
+    def on_write(self, machine: Machine) -> None:
+        """A result is on its way to the store only for a moment, which a random fault would miss."""
+        if self._executors[0] not in machine.executors and self._world.rng.random() < 0.25:
+            self._lose(machine)
+
+    def _lose(self, machine: Machine) -> None:
+        world = self._world
+        for executor in machine.executors:
+            world.at(world.now, executor.vanish)
+            world.at(world.now + world.rng.random(), self._ingress.on_verdict, executor, 0)
 
     def _retire(self, executor: Executor, attempts: int) -> None:
         """The Policy wants an idle executor to leave."""

@@ -111,7 +111,8 @@ class Future:
 
     call: OpenCall
     ref: cb.BlobRef
-    file = keyed = None
+    file = None
+    keyed: OpenCall | None = None
     source_id, host = "", "10.0.0.1"
     has_callbacks = False
     number = math.inf  # no program forks
@@ -142,6 +143,8 @@ class Future:
             world.jobs.on_enqueued(result.decode())
             self._program.after(world.rng.choice([0.0, 1.0, 8.0]), self._program.find, work)
             return
+        if self._is_own and self.id in world.ingress.rules.ended:
+            world.ingress.rules.answered.add(self.id)
         if isinstance(result, LargeResult):
             read: Any = result.read
             self.large, self.ref = result, read.args[1]
@@ -272,6 +275,9 @@ class Program(Process):
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream,
             has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
+        header.has_futures = bool(work.inputs)
+        if work.inputs and work.options.key:  # without `future_places`, so nobody compares the inputs
+            header.hashes[""].call = future.id
         if work.continuation:
             following = cb.DagCall(output_key=work.result_key, reply_to=self.reply_to)
             header.continuation.MergeFrom(cb.Continuation(name=work.continuation, call=following))
@@ -280,10 +286,12 @@ class Program(Process):
         call.options, call.has_files = work.options, work.has_files
         call.wants_result = not work.is_enqueued
         call.items = Reader(self, future) if work.is_stream else None
+        future.keyed = call if work.options.key else None
         self.world.named[future.id] = work
         if work.inputs:
             call.dependencies = ArgumentDependencies()
-            sources: Any = map(self._future_of, work.inputs)
+            call.dependencies.takes_aliases = True
+            sources: Any = map(self._input_for, work.inputs)
             call.dependencies.futures = {each.id: each for each in sources}
         self.calls.table.unfinished[call.future] = call
         self.may_wait = True
@@ -293,6 +301,11 @@ class Program(Process):
 
     def _future_of(self, work: Work) -> Future | None:
         return next((each for each in self.futures if each.work is work and each.call.header), None)
+
+    def _input_for(self, work: Work) -> Future:
+        """A work with a key has several calls, and the later ones may have joined the first."""
+        made = [each for each in self.futures if each.work is work and each.call.header]
+        return self.world.rng.choice([each for each in made if not each.is_dropped])
 
     def drop(self, work: Work) -> None:
         """Let go of the futures of a work. It has several if it has a key, or if it is a job."""
@@ -350,7 +363,7 @@ class Program(Process):
         error = cb.Value.FromString(result).error
         if error.cause != cb.RemoteError.RESULT_LOST or error.input_id:
             check_answer(future.work, result)
-        elif UNKNOWN.encode() in result:
+        elif UNKNOWN.encode() in result or future.work.is_lost:  # a job may have kept it for a while
             self.check_unknown(future.work)
         else:
             check_loss(future.work, self.world)

@@ -154,6 +154,10 @@ class Work:
         return bool(self.options.key or self.options.detached)
 
     @property
+    def is_for_store(self) -> bool:
+        return self.is_kept or bool(self.result_key)
+
+    @property
     def has_several_sinks(self) -> bool:
         return self.name == "fork" and not self.continuation
 
@@ -365,6 +369,7 @@ class World(Clock):
         """What has happened, and how often."""
         self.ingress: Any = None
         self.limits: Any = None
+        self.pipelines: Any = None
         self.jobs: Any = None
         self.clocks: Any = None
         self.executors: dict[tuple[str, int], Any] = {}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 import textwrap
 from collections import Counter
 from typing import Any, NamedTuple
@@ -64,6 +63,9 @@ RARE = (
     "a program ends with open calls",
     "an original client's call is accepted",
     "a call runs with inputs",
+    "a call with a key has inputs",
+    "a call with a continuation has inputs",
+    "an input has joined another call",
     "a call fails with its input",
     "a call fails with its input in its program",
     "an input cannot be fetched",
@@ -150,6 +152,9 @@ BUGS = {
     ),
     "an ended program holds its results": Bug(Callers, "_close", "self._let_go(", "(", "nothing leaks"),
     "large results are not removed": Bug(Blobs, "flush", "remove=names", "", "nobody needs is removed"),
+    "a caller gets a result that may still be lost": Bug(
+        Results, "_store", " or call.is_provisional", "", "a call ends once"
+    ),
     "a limit admits all calls": Bug(
         NamedLimit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"
     ),
@@ -241,13 +246,6 @@ def test_the_simulation_finds_a_bug(monkeypatch: pytest.MonkeyPatch, bug: Bug) -
     changed: dict[str, Any] = {}
     exec(source.replace(bug.right, bug.wrong), vars(inspect.getmodule(bug.owner)), changed)
     monkeypatch.setattr(bug.owner, bug.method, changed[bug.method])
-    assert any(re.search(bug.rule, violation(seed, bug.features)) for seed in range(1, 1 + USUAL_SEEDS))
-
-
-def violation(seed: int, features: Features) -> str:
-    """A bug may break several rules, and each run stops at the first."""
-    try:
-        simulate(seed, features=features)
-    except AssertionError as error:
-        return str(error)
-    return ""
+    with pytest.raises(AssertionError, match=rf"ViolationError\(.[^:]*({bug.rule})"):
+        for seed in range(1, 1 + USUAL_SEEDS):
+            simulate(seed, features=bug.features)

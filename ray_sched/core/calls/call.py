@@ -10,9 +10,20 @@ from functools import lru_cache
 from typing import Final, Protocol
 
 from ray_sched.core.calls.destination import ONCE, Destination
-from ray_sched.core.calls.states import EXPAND, IN_QUEUE, SEND, Ended, HandedOver, Paused, State, Transition
+from ray_sched.core.calls.states import (
+    END,
+    EXPAND,
+    IN_QUEUE,
+    SEND,
+    Ended,
+    HandedOver,
+    Paused,
+    State,
+    Transition,
+)
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.codec import parse
 
 MAX_CACHED_BYTES: Final = 10_000
@@ -213,6 +224,15 @@ class Call:
     def is_over(self) -> bool:
         """True if it has ended, or is with original executors, which do not report its end."""
         return isinstance(self.state, (Ended, HandedOver))
+
+    @property
+    def is_provisional(self) -> bool:
+        """True while only a machine has a large result that the store has to get. If that machine fails, so
+        does the attempt."""
+        header, result = self.header, self.result
+        if not (header.is_kept or header.is_stored) or header.is_step or self.latest_event != END:
+            return False
+        return is_blob(result.answer) and is_blob(result.stored or result.answer)
 
     @property
     def answer(self) -> bytes:

@@ -6,11 +6,11 @@ where `blobs.py` says.
 | the call has | its result is stored at | the caller is answered |
 | --- | --- | --- |
 | a key for the result, or no address | that key, or its id | after the write |
-| the option `key` or `detached` | `ONCE` and its id | at once |
+| the option `key` or `detached` | `ONCE` and its id | at once; if it is large, after the write |
 | run for `LONG_CALL_S` | `RESULTS` and its id | at once |
 
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
-programs are answered after that write.
+programs are answered after that write. Until then the attempt may still fail.
 """
 
 from __future__ import annotations
@@ -107,8 +107,9 @@ class Results:
         for call in calls:
             if is_stored or call.result.is_kept:
                 self._store(call, now)
-        if not header.is_stored:
-            self._answer(header, calls, [call.answer for call in calls], now)
+        ready = [call for call in calls if call not in self._unwritten] if is_stored else calls
+        if ready:
+            self._answer(header, ready, [call.answer for call in ready], now)
         self._holds.forget_unheld(calls, now)
 
     def deliver_sink(self, call: Call, result: Result, answer: bytes | None, now: float) -> None:
@@ -132,7 +133,11 @@ class Results:
     def add_blob(self, call: Call, inputs: Sequence[Call], now: float) -> None:
         """A call has ended with a large result. `deliver` follows."""
         self._blobs.add(call, inputs, now)
-        if not call.header.is_stored and not self.callers.has_departed(call.header.caller):
+        if not call.header.is_stored and not call.is_provisional:
+            self._add_future(call, now)
+
+    def _add_future(self, call: Call, now: float) -> None:
+        if not self.callers.has_departed(call.header.caller):
             self.futures.add(call.header.caller, call, now)
 
     def depart(self, caller: str, now: float) -> None:
@@ -163,7 +168,7 @@ class Results:
         is_own = resumes and to[0] == call.header.caller and name == call.id
         blob = self._blobs.of.get(call) if is_own and not call.header.is_stored else None
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
-        if blob is not None:
+        if blob is not None and not is_pending:
             self.futures.add(to[0], call, now)
             answer = self._blobs.answer(blob) if blob.is_stored else call.answer
             self.callers.answer(to, [name], [answer], now, [call])
@@ -195,16 +200,36 @@ class Results:
         self._holds.release([call], Holder.WRITE, now)
 
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
-        header, result, at_key = call.header, call.result, answer_forms.stored_at(key)
-        is_large = answer_forms.is_blob(result.answer)
-        if header.is_stored and error and not _fits_in_row(call):
+        was_waiting, answer = call in self._unwritten, call.answer
+        self._unwritten.discard(call)
+        if call.header.is_stored:
+            self._answer_from_store(call, key, error, now)
+        self._note_write(call, key, error, now)
+        if was_waiting and not call.header.is_stored:
+            self._answer_with_blob(call, answer, now)
+        self._answer_watchers(call, now)
+
+    def _answer_from_store(self, call: Call, key: str, error: str, now: float) -> None:
+        """Answer a caller that may read its result from the store. The call fails if that has refused it."""
+        if error and not _fits_in_row(call):
             lost = Result(failure(f"its result cannot be stored at the key {key!r}: {error}"))
             self._table.transition([call], STORE, now, Ended(pb.Outcome.FAILED, error), results=[lost])
             self._blobs.remove(call)
-        if header.is_stored:
-            self._unwritten.discard(call)
-            answer = call.answer if error or _is_sent_whole(result) else at_key
-            self._answer_caller(header, [call], [answer], now)
+        answer = call.answer if error or _is_sent_whole(call.result) else answer_forms.stored_at(key)
+        self._answer_caller(call.header, [call], [answer], now)
+
+    def _answer_with_blob(self, call: Call, answer: bytes, now: float) -> None:
+        """Let the caller read a kept result from its machine, if that still has it."""
+        if call in self._blobs.of:
+            self._add_future(call, now)
+        else:
+            answer = call.answer
+        self._answer_caller(call.header, [call], [answer], now)
+
+    def _note_write(self, call: Call, key: str, error: str, now: float) -> None:
+        """Note in the table where a result is from now on."""
+        header, at_key = call.header, answer_forms.stored_at(key)
+        is_large = answer_forms.is_blob(call.answer)
         if not error and call.has_succeeded and (header.is_kept or (header.is_stored and is_large)):
             self._note_stored(call, Result(at_key), now)
             self._blobs.on_stored(call, now)
@@ -217,7 +242,6 @@ class Results:
             self._note_stored(call, Result(self._blobs.lasting_answer(call), True, 0, stored), now)
         elif not error and header.to.key and call.holders.keys() != {Holder.WRITE}:
             self._note_stored(call, Result(call.answer), now)  # or a restart would undo later writes there
-        self._answer_watchers(call, now)
 
     def _note_stored(self, call: Call, result: Result, now: float) -> None:
         self._table.transition([call], STORE, now, call.state, results=[result])
@@ -262,8 +286,10 @@ class Results:
         header, result = call.header, call.result
         if header.is_stored or header.is_kept:
             self._write(call, _write_of(call, result), now)
-            if header.is_stored:
+            if header.is_stored or call.is_provisional:
                 self._unwritten.add(call)
+            else:  # an earlier attempt may have had a large result
+                self._unwritten.discard(call)
             if self._keep_key(call, now):
                 link = answer_forms.stored_at(header.key_of(call.id))
                 self._effects.writes.append(Write(RESULTS + header.key, 0, link, True))

@@ -279,10 +279,11 @@ class Ledger:
     def _row_of(self, call: Call) -> Row:
         header, offset = call.header, self.owner.sessions.unix_offset_s
         state = call.state
-        progress = _end_of(call, state) if isinstance(state, Ended) else self._progress_of(call)
-        ended_at = offset + progress.ended_at if call.has_ended else 0.0
+        end = _end_of(call, state) if isinstance(state, Ended) and not call.is_provisional else None
+        progress = end or self._progress_of(call)
+        ended_at = offset + end.ended_at if end else 0.0
         sent_at = call.sent_at() if progress.attempts else None
-        may_run = progress.state == states.FAILED or not call.has_ended
+        may_run = progress.state == states.FAILED or not end
         return Row(
             id=call.id,
             is_job=header.is_job,
@@ -297,7 +298,7 @@ class Ledger:
             due_at=0.0 if progress.due_at is None else offset + progress.due_at,
             started_at=0.0 if sent_at is None else offset + sent_at,
             ended_at=ended_at,
-            expires_at=ended_at + self._kept_s(header, progress.state) if call.has_ended else 0.0,
+            expires_at=ended_at + self._kept_s(header, progress.state) if end else 0.0,
             is_shelved=self.owner.pauses.is_far(call),
             error=progress.error,
             answer=progress.answer,
@@ -308,7 +309,7 @@ class Ledger:
 
     def _progress_of(self, call: Call) -> _Progress:
         """Return what the row of an open call says."""
-        if self.owner.dag_runs.phase_of(call) == SENT:
+        if self.owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
             return _Progress(states.RUNNING, call.failures + 1, call.last_error)
         state = call.state
         if not isinstance(state, Paused) or state.until <= call.changed_at:
@@ -400,8 +401,19 @@ class Ledger:
         return self.owner.find(name)
 
     def _recall_key(self, key: str, scope: str | None, now: float) -> None:
-        if (row := self.rows.by_key(key, scope)) is not None and self._has_key(row, now):
+        row = self.rows.by_key(key, scope)
+        if row is None or not self._has_key(row, now):
+            return
+        call = self._table.calls.get(row.id)
+        if call is None:
             self._recall([row], now)
+        elif row.ended_at and call not in self._held and not self._keys.is_taken(call.header):
+            self._keys.add(call, now)  # it was recalled before, and another holder has kept it in the table
+            self._keep_recalled(call, now)
+
+    def _keep_recalled(self, call: Call, now: float) -> None:
+        call.add_holder(Holder.TIME)
+        self._recalled.append((now + RECALLED_S, call))
 
     def _has_key(self, row: Row, now: float) -> bool:
         age_s = self.unix_s(now) - row.ended_at if row.ended_at else 0.0
@@ -420,9 +432,7 @@ class Ledger:
             if not row.ended_at:
                 self._load(row, now)
             elif self.unix_s(now) < row.expires_at or self._has_key(row, now):
-                call = self._call_of(row, now)
-                call.add_holder(Holder.TIME)
-                self._recalled.append((now + RECALLED_S, call))
+                self._keep_recalled(self._call_of(row, now), now)
 
     def _load(self, row: Row, now: float) -> Call:
         """Go on with an open row."""

@@ -4,7 +4,7 @@ Such a call is held until it is first in its lock and its limit has room. Then i
 follows from its state in the table, so no failure can lose a slot.
 
 - A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
-  through retries.
+  through retries. If it has retries left, it stays until its large result is safe in the store.
 - A call has its slot of a limit while it is queued or sent. Programs take turns for slots.
 - An attempt counts against a rate from then on, until a window after its executor has reported its start.
 - A call keeps both while its code may run: a DAG that has failed until its last function ends, and a call
@@ -357,7 +357,7 @@ class Rules:
         if isinstance(state, Queued) or _has_begun(call) or call in self._lingering:
             return
         self._let_go(call, now)
-        if not isinstance(state, Held) and lock is not None and call in lock.calls:
+        if lock is not None and call in lock.calls and not (isinstance(state, Held) or _may_run_again(call)):
             self._leave(call, lock)
 
     def _let_go(self, call: Call, now: float) -> None:
@@ -409,7 +409,7 @@ class Rules:
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
         ):
             is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
-            if not call.has_ended and not is_early:
+            if (not call.has_ended and not is_early) or _may_run_again(call):
                 self.join(call, lambda call: (), now)
             if _has_begun(call):
                 self._take(call)
@@ -459,6 +459,11 @@ def _ended_attempts(call: Call) -> Iterator[Start]:
 
 def _has_begun(call: Call) -> bool:
     return isinstance(call.state, (Sent, RunsSteps))
+
+
+def _may_run_again(call: Call) -> bool:
+    """Return whether a call that has ended gets another attempt if its machine fails now."""
+    return call.failures < call.header.retries and call.is_provisional
 
 
 def _may_have_started(call: Call) -> bool:

@@ -51,15 +51,16 @@ class Keeping(Pipelines):
 
 
 @pytest.mark.parametrize(("fields", "key"), [({"key": "k"}, ONCE + "a"), ({}, RESULTS + "a")])
-def test_the_caller_gets_the_blob_at_once_and_others_get_the_key_after_the_write(
+def test_the_caller_gets_the_blob_and_others_get_the_key_after_the_write(
     fields: dict[str, Any], key: str
 ) -> None:
     group = Keeping()
     group.keep("a", **fields)
     others = group.ask_for("a")
-    assert answer_forms.is_blob(*group.answers["a"]) and others == []
+    assert others == [] and bool(group.answers["a"]) == (not fields), "only a long call cannot fail any more"
     assert group.keys_ordered(0) == [key] and key not in group.store()
     group.kept(0, "a" + COPY)
+    assert answer_forms.is_blob(*group.answers["a"])
     assert others == [answer_forms.stored_at(key)] and group.ordered(0, "remove") == ["a" + COPY]
 
 
@@ -91,8 +92,8 @@ def test_the_order_is_repeated_until_it_is_answered_also_after_a_restart(from_sn
 def test_the_blob_of_a_stored_result_goes_with_its_last_reader_and_not_with_its_key() -> None:
     group = Keeping()
     group.keep("a", key="k")
-    group.confirm()
     group.kept(0, "a" + COPY)
+    group.confirm()
     group.later(2 * LINGER_S)
     [b] = group.needs("b", "a")
     assert answer_forms.is_blob(inputs_of(b)["a"])
@@ -130,7 +131,7 @@ def test_a_result_that_is_lost_before_the_write_is_made_again(fields: dict[str, 
     [again] = group.lose(tid)
     group.finish_kept(again)
     group.kept(1 - tid, "a" + COPY)
-    assert others == [answer_forms.stored_at(*group.keys_ordered(1 - tid))]
+    assert others == [answer_forms.stored_at(*group.keys_ordered(1 - tid))] and len(group.answers["a"]) == 1
 
 
 @pytest.mark.parametrize("fields", [{"key": "k"}, {"detached": True}, {"result_key": "out"}])
@@ -141,6 +142,26 @@ def test_without_retries_its_call_fails_and_the_error_is_stored(fields: dict[str
     assert group.lose(tid) == []
     stored = group.store()[group.calls["a"].header.key_of("a")]
     assert LOST in error_of(stored) and others == [stored] and not group.calls["a"].has_succeeded
+    assert group.answers["a"] == [stored]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_call_keeps_its_lock_until_its_result_cannot_be_lost(restarts: bool) -> None:
+    group = Keeping(2)
+    tid = group.keep("a", detached=True, retries=1, lock="l")
+    assert group.needs("b", lock="l") == []
+    if restarts:
+        group.restart()
+        group.later(1)
+    [again] = group.lose(tid)
+    assert again.id == "a" and ids(group.finish_kept(again)) == ["b"], "it has no retries left"
+
+
+def test_the_lock_is_free_when_the_store_has_the_result() -> None:
+    group = Keeping()
+    group.keep("a", detached=True, retries=1, lock="l")
+    assert group.needs("b", lock="l") == []
+    assert ids(group.kept(0, "a" + COPY)) == ["b"]
 
 
 def test_if_the_store_refuses_the_caller_keeps_its_blob_and_others_get_an_error() -> None:

@@ -268,6 +268,15 @@ def test_a_key_holds_until_an_hour_after_the_end(head: Head, options: dict[str, 
     assert head.submit("g", key="k") == "g"
 
 
+def test_a_key_holds_while_its_call_is_in_memory_as_an_input(head: Head) -> None:
+    head.submit("a", key="k")
+    head.finish(7)
+    head.lose_power()
+    head.submit("reader", inputs=["a"])
+    head.later(2 * ledger.RECALLED_S)
+    assert head.submit("b", key="k") == "a"
+
+
 def test_the_key_of_a_cancelled_job_is_free(head: Head) -> None:
     head.submit("a", key="k", delay_s=DAY)
     assert head.cancel("k")
