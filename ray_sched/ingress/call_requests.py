@@ -68,6 +68,8 @@ class _Submitted:
     """The ids of jobs, and of calls with keys."""
     holder_id: str = ""
     """The id of the call that has the last key."""
+    joined: dict[str, str] = field(default_factory=dict)
+    """As in `GenericResponse`."""
 
 
 class CallRequests:
@@ -166,10 +168,12 @@ class CallRequests:
         submitted.kept += ids
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
-        if header.key and not submitted.refusals:
+        if header.key:
             with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
                 holder = owner.results.keys.holder(header)
                 submitted.holder_id = holder.id if holder else ""
+                if holder is not None:
+                    submitted.joined.update({id: holder.id for id in ids if id not in owner.table.calls})
 
     def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
         """Return the ids that neither the table nor the disk has. Raises RaySchedError if they have no
@@ -204,9 +208,10 @@ class CallRequests:
         self._reply(peer, Reply(self._reply_to(submitted)))
 
     def _reply_to(self, submitted: _Submitted) -> bytes:
+        joined = cb.GenericResponse(joined=submitted.joined).SerializeToString()
         if submitted.refusals:
-            return self._refuse(submitted.refusals)
-        return accepted(submitted.holder_id) if submitted.holder_id else OK.body
+            return self._refuse(submitted.refusals) + joined
+        return accepted(submitted.holder_id) + joined if submitted.holder_id or joined else OK.body
 
     def on_cancellation(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.Cancellation, body)

@@ -216,14 +216,16 @@ class InputIds(_message.Message):
     def __init__(self, ids: _Optional[_Iterable[str]] = ..., aliases: _Optional[_Iterable[_Union[InputAlias, _Mapping]]] = ...) -> None: ...
 
 class InputAlias(_message.Message):
-    __slots__ = ("name", "id", "header")
+    __slots__ = ("name", "id", "header", "joined")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
+    JOINED_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     header: bytes
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., header: _Optional[bytes] = ...) -> None: ...
+    joined: str
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., header: _Optional[bytes] = ..., joined: _Optional[str] = ...) -> None: ...
 
 class Advice(_message.Message):
     __slots__ = ("needs_values", "holder", "to_compare")

@@ -444,7 +444,14 @@ class Continuation(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., result: _Optional[bytes] = ..., call: _Optional[_Union[DagCall, _Mapping]] = ...) -> None: ...
 
 class GenericResponse(_message.Message):
-    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice")
+    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice", "joined")
+    class JoinedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -452,6 +459,7 @@ class GenericResponse(_message.Message):
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
     ADVICE_FIELD_NUMBER: _ClassVar[int]
+    JOINED_FIELD_NUMBER: _ClassVar[int]
     success: bool
     response_id: str
     error: CloudburstError
@@ -459,7 +467,8 @@ class GenericResponse(_message.Message):
     refused: _containers.RepeatedCompositeFieldContainer[GenericResponse]
     reasons: _containers.RepeatedScalarFieldContainer[str]
     advice: bytes
-    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ...) -> None: ...
+    joined: _containers.ScalarMap[str, str]
+    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ..., joined: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class DagSchedule(_message.Message):
     __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "depth")

@@ -76,7 +76,9 @@ def _alias(name: str, future: Future[Any]) -> pb.InputAlias | None:
             name=fields.name, fingerprint=fields.fingerprint, options=pb.CallOptions(key=fields.options.key),
             arguments_hash=fields.arguments_hash, future_places=fields.future_places,
         )  # fmt: skip
-        return pb.InputAlias(name=name, id=keyed.future.id, header=header.SerializeToString())
+        return pb.InputAlias(
+            name=name, id=keyed.future.id, header=header.SerializeToString(), joined=keyed.joined
+        )
     if future.source_id or future.id != name:
         return pb.InputAlias(name=name, id=future.source_id or future.id)
     return None

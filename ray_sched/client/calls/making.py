@@ -302,7 +302,7 @@ class CallMaker:
         call.check = accepted.keyed = None
         future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
         if check is not None:
-            future.keyed = call
+            future.keyed, call.joined = call, id
         future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
         return future
 

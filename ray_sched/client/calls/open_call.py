@@ -46,6 +46,8 @@ class OpenCall:
     has_renewed_limit = False
     early_refusals = 0
     """How often the scheduler did not have a call of another client yet, which is an input."""
+    joined = ""
+    """The id of the earlier call with its key, once the scheduler has named it."""
     check: Check | None = None
     """Gets its result, and ends it. See `keyed.py`, also for the next three."""
     compared: ArgumentDependencies = NO_DEPENDENCIES

@@ -10,8 +10,9 @@ A program slows down while the scheduler has not accepted `MAX_UNACCEPTED` of it
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -179,7 +180,7 @@ class Batches:
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:
-        refusals = _refusals(reply)
+        refusals, joined = _refusals(reply), _joined(reply)
         for call, id in zip(calls, ids, strict=True):
             if call.future.id != id:  # its error came first, and it is made again with another id
                 continue
@@ -187,6 +188,8 @@ class Batches:
                 self._on_refused(call, refusal)
             else:
                 call.is_accepted = True
+                if joined:
+                    call.joined = joined.get(id, "")
 
 
 def _refusals(reply: list[bytes] | RaySchedError) -> dict[str, list[bytes] | RaySchedError]:
@@ -203,6 +206,13 @@ def _refusals(reply: list[bytes] | RaySchedError) -> dict[str, list[bytes] | Ray
         return {"": reply}
     refused = zip(response.refused, response.reasons, strict=True)
     return {each.response_id: [each.SerializeToString(), reason.encode()] for each, reason in refused}
+
+
+def _joined(reply: list[bytes] | RaySchedError) -> Mapping[str, str]:
+    if not isinstance(reply, RaySchedError) and reply[0] != OK.body:
+        with contextlib.suppress(BadMessageError):  # `_refusals` reports it
+            return parse(cb.GenericResponse, reply[0]).joined
+    return {}
 
 
 def _refusal_to(

@@ -241,7 +241,7 @@ class Sender:
         """Send a call again. If it `is_new`, the scheduler has ended it before, and it needs another id."""
         future = call.future
         self._table.sent.pop(future.id, None)
-        call.is_accepted = False
+        call.is_accepted, call.joined = False, ""
         if is_new:
             first, _, count = future.id.partition(".")
             id = f"{first}.{int(count or 0) + 1}"

@@ -55,7 +55,7 @@ class CallKeys:
 
     def shared_with(self, header: Header) -> Call | None:
         """Return the call that has a header's key, unless it is known to have had other arguments."""
-        call = self._calls.get(identity(header))
+        call = self._holder(header)
         return None if call is None or _have_other_arguments(call.header, header) else call
 
     def add(self, call: Call, now: float) -> None:

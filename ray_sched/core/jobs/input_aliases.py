@@ -52,8 +52,11 @@ class NamedInputs:
         if ledger.recall_id(alias.id, now) is not None:
             return alias.id
         joined = Header(alias.header)
-        ledger.prepare(joined, [], now)
-        holder = ledger.owner.results.keys.shared_with(joined)
+        if alias.joined:
+            holder = ledger.recall_id(alias.joined, now)
+        else:
+            ledger.prepare(joined, [], now)
+            holder = ledger.owner.results.keys.shared_with(joined)
         if holder is None:
             return alias.id
         if not keys.are_compared_later(holder.header, joined):

@@ -10,6 +10,7 @@ import pytest
 from ray_sched.core.calls.blobs import BLOBS
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.jobs import ledger
+from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.core.slices import finish
 from ray_sched.errors import RaySchedError
@@ -19,7 +20,7 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, CHAIN, CLIENT, DIAMOND, Node, error_of, given, value
+from tests.core.group import ADDRESS, CHAIN, CLIENT, DIAMOND, Node, error_of, given, header, value
 from tests.core.jobs.head import DAY, HOUR, PROGRAM, START, Head
 
 PLAIN: dict[str, Any] = {"detached": False, "caller": CLIENT, "reply_to": ADDRESS}
@@ -275,6 +276,18 @@ def test_a_key_holds_while_its_call_is_in_memory_as_an_input(head: Head) -> None
     head.submit("reader", inputs=["a"])
     head.later(2 * ledger.RECALLED_S)
     assert head.submit("b", key="k") == "a"
+
+
+def test_an_input_stays_the_call_that_it_has_joined_when_another_has_the_key(head: Head) -> None:
+    def id_for(joined: str) -> list[str]:
+        alias = pb.InputAlias(name="b", id="b", header=header("f", key="k").raw, joined=joined)
+        return NamedInputs(head.handler.jobs.ledger, pb.InputIds(ids=["b"], aliases=[alias]), head.now).ids
+
+    head.submit("busy")
+    assert [head.submit(id, key="k", key_ttl_s=0) for id in "ab"] == ["a", "a"]
+    head.finish(1)
+    assert head.submit("c", key="k", key_ttl_s=0) == "c"
+    assert (id_for("a"), id_for("")) == (["a"], ["c"])
 
 
 def test_the_key_of_a_cancelled_job_is_free(head: Head) -> None:
