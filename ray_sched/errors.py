@@ -142,20 +142,9 @@ class Retry(RaySchedError):
 
 
 class HttpError(RaySchedError):
-    """A function raises this to answer an HTTP request with a status of its own.
+    """A function raises `HttpError(status, detail)` to answer an HTTP request with a status from 400 to 599.
 
     A caller in Python gets the error itself. With a status below 500, the call has no further attempt.
-
-    Args:
-        status: From 400 to 599.
-        detail: What the caller is told.
-
-    Example:
-        ```python
-        @ray_sched.function
-        def price(item: str) -> int:
-            raise ray_sched.HttpError(404, f"there is no item {item}")
-        ```
     """
 
     def __init__(self, status: int, detail: str = "") -> None:
