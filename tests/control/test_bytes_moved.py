@@ -26,6 +26,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Reader
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.client.calls.argument_files import ArgumentFiles
+from ray_sched.client.in_flight import large_arguments
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
@@ -328,8 +329,9 @@ def test_an_argument_that_the_store_refuses_travels_in_the_message(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
-    assert machine.total.enqueue(VALUES).result(WAIT_S) == SIZE // 8
-    assert len(machine.written) == 1 and not machine.given_keys()
+    monkeypatch.setattr(large_arguments, "AVOID_S", 3600.0)
+    assert [machine.total.enqueue(VALUES).result(WAIT_S) for _ in range(2)] == [SIZE // 8] * 2
+    assert len(machine.written) == 1 and not machine.given_keys(), "only the first one tries the store"
 
 
 def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Machine) -> None:
@@ -352,3 +354,19 @@ def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Mach
     assert not machine.written and len(files()) == len(before) + 1
     del last
     eventually(lambda: gc.collect() is None or files() == before, "the file is freed")
+
+
+def test_a_delayed_job_has_its_argument_after_a_new_start_of_the_group(tmp_path: Path) -> None:
+    def length(values: Any) -> int:
+        return len(values)
+
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True)
+        job = machine.client.function(length).options(delay_s=3600).enqueue(VALUES).id
+        eventually(lambda: job not in machine.ingress.owner.table.calls, "the job is only a row")
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True)
+        machine.written = [f"{GIVEN}{job}-0"]
+        assert machine.given_keys() == machine.written
+        assert machine.client.future(job).cancel()
+        eventually(lambda: not machine.given_keys(), "the argument is freed")

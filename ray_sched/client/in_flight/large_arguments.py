@@ -40,6 +40,8 @@ from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 STORED_BYTES: Final = 1 << 20
 """A smaller argument that has no file stays in the message: the store would cost each call a round trip."""
+AVOID_S: Final = 30.0
+"""After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 
 
 class LargeArguments:
@@ -55,7 +57,7 @@ class LargeArguments:
         self._peer = peer
         self._channel = channel
         self._files = files
-        self._is_leaving = False
+        self._is_leaving = self._avoids_store = False
         self._numbers = itertools.count()
         self._moving = threading.RLock()
         self._thread = ThreadPoolExecutor(1, "arguments")
@@ -133,12 +135,14 @@ class LargeArguments:
         return not is_callback and asyncio._get_running_loop() is None
 
     def _move(self, large: SentArguments, *, to_store: bool) -> None:
-        if to_store and self._peer.takes_stored_arguments:
+        if to_store and self._peer.takes_stored_arguments and not self._avoids_store:
             try:
                 large.message, large.is_in_files = self._stored(large), False
                 return
             except RaySchedError:
                 self._remove(large)
+                self._avoids_store = True
+                self._connection.call_later(AVOID_S, partial(setattr, self, "_avoids_store", False))
         large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
         large.is_in_files, large.keys = False, []
 
@@ -156,7 +160,7 @@ class LargeArguments:
                     value.body = value.joint = b""
                     for offset in value.joined:
                         arguments.values[place + offset].body = b""
-        return given.SerializeToString()
+        return given.SerializeToString() if large.keys else large.own
 
     def _put(self, large: SentArguments, value: cb.Value, content: bytes) -> None:
         if len(content) > MAX_VALUE_BYTES:
