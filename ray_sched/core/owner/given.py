@@ -51,6 +51,20 @@ def given_in(header: Header, arguments: bytes) -> Given | None:
     return Given(keys, not all(value.blob.key for value in values)) if values else None
 
 
+def _may_keep_files(header: Header, before: Given | None) -> bool:
+    """Return whether a program may keep files beyond the end of their call.
+
+    Without `before`, the call comes from the journal or its row, and an earlier answer may be lost.
+    """
+    if not (header.retries and header.fields.keeps_files):
+        return False
+    if header.fields.has_replaced_files:
+        return True
+    if before is None:
+        return header.has_files and not header.is_job  # a job is made without files
+    return before.in_program
+
+
 class GivenValues:
     def __init__(self, table: CallTable, callers: Callers, effects: Effects) -> None:
         self.of: dict[Call, Given] = {}
@@ -71,13 +85,10 @@ class GivenValues:
         present = given_in(call.header, call.arguments) if call.header.has_files else None
         if present is not None:
             self.of[call] = present
-        if before is None:
-            return
-        self._effects.removals += sorted(before.keys - (present.keys if present else frozenset()))
+        if before is not None:
+            self._effects.removals += sorted(before.keys - self.keys_of(call))
         header = call.header
-        had_files = before.in_program or header.fields.has_replaced_files
-        may_be_held = had_files and header.retries and header.fields.keeps_files  # others end with their call
-        if present is None and may_be_held:
+        if present is None and _may_keep_files(header, before):
             self._callers.answer((header.caller, header.reply_to), [call.id], [answer_forms.FREE], now)
 
     def free_unless_held(self, header: Header, arguments: bytes, call: Call | None, now: float) -> None:
