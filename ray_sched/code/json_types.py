@@ -7,6 +7,7 @@ not know, such as NumPy's array, allows every value and leaves it as it is, also
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from collections.abc import Callable, Iterator, Mapping
 from types import GenericAlias
@@ -112,9 +113,18 @@ def _adapted(schema: Any) -> Any:
         adapted["type"] = "list"
     elif kind in ("set", "frozenset"):
         adapted.setdefault("serialization", _SORTED)
+    elif kind == "dataclass":
+        with_subclasses = functools.partial(_with_own_fields, schema["cls"])
+        adapted.setdefault("serialization", core_schema.wrap_serializer_function_ser_schema(with_subclasses))
     elif kind == "typed-dict" and schema.get("extra_behavior") in (None, "ignore"):
         adapted["extra_behavior"] = "allow"
     return adapted
+
+
+def _with_own_fields(annotated: type, value: Any, serialize: Callable[[Any], Any]) -> Any:
+    """Let the object of a dataclass's subclass keep its further fields."""
+    is_of_subclass = isinstance(value, annotated) and type(value) is not annotated
+    return json.loads(json_of(value)) if is_of_subclass else serialize(value)
 
 
 def _sorted(items: Any, serialize: Callable[[Any], Any]) -> Any:

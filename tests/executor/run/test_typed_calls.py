@@ -196,6 +196,17 @@ def test_results_become_json_with_and_without_annotations(http: Http) -> None:
     assert http(lambda: range) == (500, "a type cannot be converted to JSON: return plain values")
 
 
+def test_a_subclass_of_a_dataclass_keeps_its_fields(http: Http) -> None:
+    @dataclass
+    class Gift(Line):
+        card: str = "for you"
+
+    gift, line = Gift("a", tags={*"dcba"}), Line("a", tags={*"dcba"})
+    with_card = LINE_JSON | {"card": "for you"}
+    assert http(returning(gift, Line)) == (200, with_card)
+    assert http(returning([gift, line, 1], list[Line | int])) == (200, [with_card, LINE_JSON, 1])
+
+
 def test_a_result_is_checked_and_has_only_the_fields_of_its_annotation(http: Http) -> None:
     status, order = http(returning(Private(lines=[], dueAt=datetime(2030, 1, 2)), Order))
     assert (status, [*order]) == (200, ["lines", "dueAt"])
