@@ -64,6 +64,15 @@ else:  # type checkers would accept any name
         "Stream": "client.streams",
     }
 
+    _HINTS = {
+        "init": "client = ray_sched.start() starts a group, and ray_sched.connect() uses one that runs",
+        "remote": "use the decorator @ray_sched.function, or client.submit(function, ...)",
+        "task": "use the decorator @ray_sched.function",
+        "get": "future.result() returns the result of a call",
+        "put": "client.share(value) uploads a value once for many calls",
+    }
+    """For names that other libraries have."""
+
     def __getattr__(name: str) -> Any:
         if name == "__version__":
             from importlib.metadata import version
@@ -72,7 +81,8 @@ else:  # type checkers would accept any name
         elif name in _MODULES:
             value = getattr(importlib.import_module(f"ray_sched.{_MODULES[name]}"), name)
         else:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+            hint = f": {_HINTS[name]}" if name in _HINTS else ""
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}{hint}")
         globals()[name] = value
         return value
 

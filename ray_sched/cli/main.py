@@ -38,9 +38,18 @@ _timeout = click.option(
 )
 
 
+_MEANT: Final = {"start": "up", "worker": "up", "stop": "down"}
+"""Our commands for those that other programs have."""
+
+
 class _Commands(click.Group):
     """Prints errors in one line. The exit code is 2 for a value that is not allowed, and 1 for other
     errors."""
+
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        if args and args[0] in _MEANT and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Use `ray-sched {_MEANT[args[0]]}`.")
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

@@ -30,7 +30,7 @@ from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
-from ray_sched.errors import NotRunningError
+from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.wire import ports
 from ray_sched.wire.codec import check_name
 
@@ -225,6 +225,8 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             assert list(client.map(abs, [-1, 2, -3])) == [1, 2, 3]
             ```
         """
+        if chunksize is not None and chunksize < 1:
+            raise BadMessageError(f"chunksize = {chunksize!r} is not allowed: give a whole number from 1 on")
         remote, call_many = self._remote(fn), None
         title = remote.title
         if tracing.current() is not None:
@@ -325,6 +327,8 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
     def _remote(self, function: Any) -> Any:
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: connect again")
+        if self.calls.leaving.has_left:
+            raise RuntimeError("cannot make calls after the interpreter's shutdown: make them before the end")
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
@@ -127,6 +127,19 @@ def header_for_schedule(
     return pb.CallHeader(name=name, options=with_handler(client, options.of_job).message())
 
 
+class NameOfOthers:
+    """An attribute that other libraries have. Reading it raises an AttributeError that says what to use."""
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
+        raise AttributeError(f"a remote function has no {self._name!r}: {self._advice}")
+
+
 class RemoteFunction(HasFunction, Generic[P, R]):
     """A function that runs on executors. Calling it returns a `Future` at once.
 
@@ -138,6 +151,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         assert future.result() == 9
         ```
     """
+
+    if not TYPE_CHECKING:  # type checkers would accept these names
+        remote = NameOfOthers("f(3) returns a future, and f(3).result() its result")
+        delay = NameOfOthers("f.enqueue(3) makes a job")
+        apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) makes a job with options")
 
     def __init__(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import ray_sched
 from tests.programs.conftest import Program
 from tests.waiting import eventually
 
@@ -128,6 +129,29 @@ client.map(save, itertools.repeat(here), iter(range(500, 1000)))
 client.submit(save, here, client.submit(lambda: time.sleep(0.5)))
 """)  # fmt: skip
     eventually(lambda: len([*(program.folder / "saved").iterdir()]) == 1001, "all calls have run")
+
+
+def test_a_call_after_the_shutdown_of_the_interpreter_is_refused(program: Program) -> None:
+    main = """
+import atexit, ray_sched
+
+@atexit.register
+def last():
+    try:
+        client.submit(abs, -2)
+    except RuntimeError as error:
+        print(error)
+
+client = ray_sched.connect()
+print(client.submit(abs, -1).result())
+"""
+    program.write({"main.py": main})
+    assert program.run().startswith("1\ncannot make calls after the interpreter's shutdown")
+
+
+def test_a_map_refuses_a_chunksize_below_one(group: str) -> None:
+    with ray_sched.connect(group) as client, pytest.raises(ValueError, match="chunksize = 0"):
+        client.map(abs, [1], chunksize=0)
 
 
 def test_a_function_is_called_as_it_was_submitted(program: Program) -> None:

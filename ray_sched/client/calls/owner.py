@@ -90,7 +90,7 @@ class Calls:
         self.finder = Finder(
             connection, table, channel, sender, receiver, futures, stored, self.large_results
         )
-        self._leaving = Leaving(connection, table, channel, self.large_arguments, before_exit)
+        self.leaving = Leaving(connection, table, channel, self.large_arguments, before_exit)
         common = pb.CallHeader(
             caller=channel.caller,
             stay_bytes=peer.stay_bytes(is_near),
@@ -101,7 +101,7 @@ class Calls:
         keyed = KeyedCalls(kvs, table, sender, self.finder, submit)
         self._maker = maker = CallMaker(
             self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
-            self._leaving, self.needs, files, keyed,
+            self.leaving, self.needs, files, keyed,
         )  # fmt: skip
         connection.subscribe(receiver.on_message, table.fail_sent)
 
@@ -114,7 +114,7 @@ class Calls:
         self.cancel_all = futures.cancel_all
         self.find = self.finder.find
         self.future_of_job = self.finder.future_of_job
-        self.close_streams = self._leaving.close_streams
+        self.close_streams = self.leaving.close_streams
         self.keep_in_touch = channel.keep_in_touch
         self.batches = channel.batches
 
@@ -142,8 +142,8 @@ class Calls:
 
     def close(self, *, ends_group: bool = False) -> None:
         """End all unfinished calls with NotRunningError. In the group they go on, unless that ends, too."""
-        self._leaving.close_streams()
-        self._leaving.leave(waits_for_room=False)
+        self.leaving.close_streams()
+        self.leaving.leave(waits_for_room=False)
         self.large_arguments.close()
         self.large_results.close(ends_group)
         self.channel.say_goodbye()

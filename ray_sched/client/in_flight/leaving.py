@@ -31,6 +31,8 @@ class Leaving:
         before_exit: Callable[[], None],
     ) -> None:
         self.is_planned = False
+        self.has_left = False
+        """Whether the program's end has come. Nothing would wait for a further call to be accepted."""
         self._connection = connection
         self._table = table
         self._channel = channel
@@ -56,6 +58,7 @@ class Leaving:
                 pass
         else:
             self.leave(waits_for_room=True)
+        self.has_left = True
 
     def _wait_for_unsent(self) -> bool:
         """Send the calls that wait here for their arguments. Returns whether some do so again."""
