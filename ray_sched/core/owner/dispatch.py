@@ -423,10 +423,10 @@ class Dispatcher:
         return True
 
     def _bytes_of(self, call: Call) -> int:
-        if not call.header.is_step:
-            return len(call.arguments) + call.input_bytes
-        run = self._dag_runs.of_step(call)
-        return len(run.arguments_of(call)) + call.input_bytes
+        return len(self._arguments_of(call)) + call.input_bytes
+
+    def _arguments_of(self, call: Call) -> bytes:
+        return self._dag_runs.of_step(call).arguments_of(call) if call.header.is_step else call.arguments
 
     def _is_short(self, call: Call, kind: str) -> bool:
         return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
@@ -446,8 +446,7 @@ class Dispatcher:
         return self._request_with_references(call, function)
 
     def _request_with_references(self, call: Call, function: str) -> Request:
-        header = call.header
-        arguments = self._dag_runs.of_step(call).arguments_of(call) if header.is_step else call.arguments
+        header, arguments = call.header, self._arguments_of(call)
         if not may_refer(arguments):
             return _without_references(function)
         given = header.parse_arguments(arguments)
@@ -459,25 +458,8 @@ class Dispatcher:
     ) -> None:  # fmt: skip
         """The calls have one header, unless they are a batch."""
         header, session = calls[0].header, self._sessions.by_address[executor.address]
-        if header.is_step or is_batch:
-            runs = [self._dag_runs.of_step(call) if call.header.is_step else None for call in calls]
-            wholes = [run.call if run else call for run, call in zip(runs, calls, strict=True)]
-            arguments = [
-                run.arguments_of(c) if run else c.arguments for run, c in zip(runs, calls, strict=True)
-            ]
-        else:
-            wholes, arguments = calls, [call.arguments for call in calls]
-        if self._inputs.of:
-            arguments = [
-                own + self._inputs.serialized(call, executor.ip, now) if call.inputs else own
-                for own, call in zip(arguments, calls, strict=True)
-            ]
+        message = self._run_of(calls, executor, is_batch, now)
         codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
-        message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
-        if any(failures := [whole.failures for whole in wholes]):
-            message.failures.extend(failures)
-        if is_batch:
-            message.headers.extend([call.header.raw for call in calls])
         constant = _run_fields(None if is_batch else header, functions, codes, pin)
         numbers = self._sessions.send(session, calls, constant, message)
         sent = Sent(executor.address, session.id, (self._executors.room[executor.kind].sizes,))
@@ -487,6 +469,24 @@ class Dispatcher:
                 self._count(call.header, functions, [executor], 1, now)
         else:
             self._count(header, functions, [executor] * len(functions), len(calls), now)
+
+    def _run_of(self, calls: list[Call], executor: Executor, is_batch: bool, now: float) -> pb.Run:
+        """Return the fields of a run that differ between calls. A step has the id of its DAG call."""
+        if calls[0].header.is_step or is_batch:
+            wholes, arguments = [*map(self._dag_runs.whole, calls)], [*map(self._arguments_of, calls)]
+        else:
+            wholes, arguments = calls, [call.arguments for call in calls]
+        if self._inputs.of:
+            arguments = [
+                own + self._inputs.serialized(call, executor.ip, now) if call.inputs else own
+                for own, call in zip(arguments, calls, strict=True)
+            ]
+        message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
+        if any(failures := [whole.failures for whole in wholes]):
+            message.failures.extend(failures)
+        if is_batch:
+            message.headers.extend([call.header.raw for call in calls])
+        return message
 
     def _count(
         self, header: Header, functions: tuple[str, ...], picked: Sequence[Executor], calls: int, now: float
