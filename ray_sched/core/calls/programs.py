@@ -57,14 +57,20 @@ class CountsByProgram(dict[str, int]):
 
     def add(self, calls: Sequence[Call], sign: int) -> None:
         """Count calls, or take them off with a `sign` of -1."""
+        if len(calls) == 1:
+            self._change(program_of(calls[0].id), sign)
+            return
         ids = [call.id for call in calls]
         first = program_of(min(ids))
-        is_one_program = len(ids) == 1 or (first and first == program_of(max(ids)))
-        for program, number in (
-            [(first, len(ids))] if is_one_program else Counter(map(program_of, ids)).items()
-        ):
-            if after := self.pop(program, 0) + sign * number:
-                self[program] = after
+        if first and first == program_of(max(ids)):
+            self._change(first, sign * len(ids))
+            return
+        for program, number in Counter(map(program_of, ids)).items():
+            self._change(program, sign * number)
+
+    def _change(self, program: str, added: int) -> None:
+        if after := self.pop(program, 0) + added:
+            self[program] = after
 
 
 class Program(NamedTuple):

@@ -31,43 +31,54 @@ Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
 """The calls by client, and by function or DAG. The first entry is next."""
 
 
-class _Priorities(dict[int, Turns]):
-    """The calls of one depth, by priority. The priorities are ranked only while there are several."""
+class _Ranking:
+    """The order of several priorities."""
 
     def __init__(self) -> None:
         self.ranks: dict[int, tuple[float, int, int]] = {}
         """For each priority: when its next call came, a serial number, and the priority."""
-        self._by_age = SortedItems[tuple[float, int, int]]()
-        self._negated = SortedItems[int]()
+        self.by_age: SortedItems[tuple[float, int, int]] = SortedItems()
+        self.negated: SortedItems[int] = SortedItems()
         self._serial = 0
 
+    def update(self, priority: int, turns: Turns | None) -> None:
+        if (before := self.ranks.pop(priority, None)) is None:
+            self.negated.add(-priority)
+            serial = self._serial = self._serial + 1
+        else:
+            self.by_age.remove(before)
+            serial = before[1]
+        if turns is not None:
+            rank = self.ranks[priority] = _first_in(turns).came_at, serial, priority
+            self.by_age.add(rank)
+        else:
+            self.negated.remove(-priority)
+
+
+class _Priorities(dict[int, Turns]):
+    """The calls of one depth, by priority."""
+
+    ranking: _Ranking | None = None
+    """Only while there are several priorities."""
+
     def descending(self) -> Iterator[int]:
-        return (-each for each in self._negated) if self.ranks else iter(self)
+        return iter(self) if self.ranking is None else (-each for each in self.ranking.negated)
 
     def oldest_besides(self, highest: int) -> int:
         """Return the lower priority whose next call is the oldest."""
-        return next(priority for _, _, priority in self._by_age if priority != highest)
+        assert self.ranking is not None
+        return next(priority for _, _, priority in self.ranking.by_age if priority != highest)
 
     def on_changed(self, priority: int) -> None:
         """Rank a priority whose calls have changed."""
         if len(self) == 1:
-            self.ranks, self._by_age, self._negated = {}, SortedItems(), SortedItems()
-            return
-        for each in [priority] if self.ranks else self:
-            self._rank(each)
-
-    def _rank(self, priority: int) -> None:
-        if (before := self.ranks.pop(priority, None)) is None:
-            self._negated.add(-priority)
-            serial = self._serial = self._serial + 1
+            self.ranking = None
+        elif self.ranking is not None:
+            self.ranking.update(priority, self.get(priority))
         else:
-            self._by_age.remove(before)
-            serial = before[1]
-        if priority in self:
-            rank = self.ranks[priority] = _first_in(self[priority]).came_at, serial, priority
-            self._by_age.add(rank)
-        else:
-            self._negated.remove(-priority)
+            self.ranking = _Ranking()
+            for each, turns in self.items():
+                self.ranking.update(each, turns)
 
 
 class CallQueue:
@@ -174,7 +185,7 @@ class CallQueue:
             if not priorities:
                 del self._calls[header.depth]
                 self.deepest = max(self._calls, default=-1)
-        if priorities.ranks:
+        if priorities.ranking is not None:
             priorities.on_changed(header.priority)
         return taken
 
@@ -304,13 +315,18 @@ class WaitingCalls:
                 del self.by_function[queue.key]
 
     def _count_arrivals(self, calls: Sequence[Call], sign: int) -> None:
-        times = [call.came_at for call in calls]
-        is_one_batch = times.count(times[0]) == len(times)
-        for at, number in [(times[0], len(times))] if is_one_batch else Counter(times).items():
-            before = self._by_arrival.pop(at, 0)
-            if not before:
-                self._arrivals.add(at)
-            if after := before + sign * number:
-                self._by_arrival[at] = after
-            else:
-                self._arrivals.remove(at)
+        first = calls[0].came_at
+        if len(calls) == 1 or all([call.came_at == first for call in calls]):
+            self._count_arrival(first, sign * len(calls))
+            return
+        for at, number in Counter([call.came_at for call in calls]).items():
+            self._count_arrival(at, sign * number)
+
+    def _count_arrival(self, at: float, added: int) -> None:
+        before = self._by_arrival.pop(at, 0)
+        if not before:
+            self._arrivals.add(at)
+        if after := before + added:
+            self._by_arrival[at] = after
+        else:
+            self._arrivals.remove(at)
