@@ -385,41 +385,7 @@ class Functions:
         has_setup, name = bool(function_of_pin(name)), function_of_pin(name) or name
         body = body or self._stored(name)
         try:
-            value = _value_in(body)
-            is_original = not value.program and not value.sources
-            library = self._original_library if is_original else self._library
-            programs = self._programs
-            variables = {variable.name: variable.value for variable in value.variables}
-            run = variables.pop(RUN, b"").decode()
-            program = None if programs is None else programs.of(value, run)
-            if programs is not None and program is not None:
-                program = programs.join(program, has_setup)
-            if programs is not None and not programs.is_in(program, variables):
-                if is_busy:
-                    return _Loaded(body, None, program, library=library)
-                programs.enter(program, {})
-            self.loading_since = time.monotonic()
-            with unpickling.recording() as classes:
-                made = self._object_in(value, program, variables)
-            call = self._callable(made, library, is_original)
-            if program is not None:  # the program's objects are compared without reading their bytes
-                sent = program.variables.sent
-                variables = {name: sent[name] for name in variables if name in sent}
-            return _Loaded(
-                body,
-                call,
-                program,
-                0,
-                library,
-                variables,
-                value.data_bytes,
-                not hasattr(call, "is_async"),
-                is_original,
-                run,
-                classes,
-                is_object=isinstance(made, tuple),
-                annotation_names={**value.annotation_names},
-            )
+            return self._loaded_from(body, has_setup, is_busy)
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
         except BaseException as error:
@@ -428,6 +394,45 @@ class Functions:
             raise LoadError(f"function {name!r} cannot be loaded: {describe(error)}{hint}") from error
         finally:
             self.loading_since = self._setup_since
+
+    def _loaded_from(self, body: bytes, has_setup: bool, is_busy: bool) -> _Loaded:
+        """Unpickle a function in its program. While `is_busy`, no other program may be entered."""
+        value, programs = _value_in(body), self._programs
+        is_original = not value.program and not value.sources
+        library = self._original_library if is_original else self._library
+        variables = {variable.name: variable.value for variable in value.variables}
+        run = variables.pop(RUN, b"").decode()
+        program = self._program_of(value, run, has_setup)
+        if programs is not None and not programs.is_in(program, variables):
+            if is_busy:
+                return _Loaded(body, None, program, library=library)
+            programs.enter(program, {})
+        self.loading_since = time.monotonic()
+        with unpickling.recording() as classes:
+            made = self._object_in(value, program, variables)
+        call = self._callable(made, library, is_original)
+        if program is not None:  # the program's objects are compared without reading their bytes
+            sent = program.variables.sent
+            variables = {name: sent[name] for name in variables if name in sent}
+        return _Loaded(
+            body,
+            call,
+            program,
+            library=library,
+            variables=variables,
+            data_bytes=value.data_bytes,
+            is_usual=not hasattr(call, "is_async"),
+            is_original=is_original,
+            run=run,
+            classes=classes,
+            is_object=isinstance(made, tuple),
+            annotation_names={**value.annotation_names},
+        )
+
+    def _program_of(self, value: cb.Value, run: str, has_setup: bool) -> LoadedProgram | None:
+        if self._programs is None or (program := self._programs.of(value, run)) is None:
+            return None
+        return self._programs.join(program, has_setup)
 
     def _callable(self, made: Any, library: object, keeps_state: bool) -> Callable[..., Any]:
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
