@@ -23,7 +23,7 @@ from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, split
-from ray_sched.kvs.value_rows import Single, StoredValue, empty_value
+from ray_sched.kvs.value_rows import RowChange, Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import is_too_long
 from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
@@ -164,44 +164,52 @@ class Store:
             with self.batch():
                 self.put(key, lattice, ttl_s, replaces=replaces)
             return
-        value = self._values.get(key)
-        if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
-            self._discard_unless(None, lattice)
-            raise BadMessageError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
-        is_replaced = (
-            replaces and lattice.type == anna.SET and value is not None and value.kind.type == anna.LWW
-        )
-        if is_replaced:
-            value = None
-        if value is not None and value.kind.type != lattice.type:
-            self._discard_unless(None, lattice)
-            raise LatticeMismatchError(
-                f"the key {key!r} holds a {type_name(value.kind.type)} lattice, not {type_name(lattice.type)}"
-            )
-        new_bytes = 0 if value is not None else _key_bytes(key)
-        value = value or empty_value(type(lattice))
+        earlier = self._value_to_merge(key, lattice, replaces)
+        value = empty_value(type(lattice)) if earlier is None else earlier
         before = value.lattice if isinstance(value, Single) else None
         if isinstance(lattice, LWW) and not isinstance(lattice, LargeLWW) and lattice.size > PART_BYTES:
             lattice = self._in_parts(lattice)
         change = value.merge(lattice, replaces=replaces)
         if change is not None:
-            added = change.added_bytes + new_bytes
-            if added > 0 and self.bytes + added > self._max_bytes_for(key):
-                change.undo()
-                self._discard_unless(None, lattice)
-                raise self._full()
-            if is_replaced:
-                self._delete(key)
-            self.on_failure(change.undo)
-            self._add_bytes(added)
-            if new_bytes:
-                self._set(self._values, key, value)
-            self._batch.rows.setdefault(key, {}).update(change.rows)
-            self.on_change(key)
+            self._apply(key, value, change, lattice, is_new=earlier is None)
         self._discard_unless(value.lattice if isinstance(value, Single) else None, before, lattice)
         if change is not None or replaces or key.startswith(SHARED_VALUES):
             self._set_expiry(key, self._clock() + ttl_s if ttl_s else None)
             self._limit(key)
+
+    def _value_to_merge(self, key: str, lattice: Lattice, replaces: bool) -> StoredValue | None:
+        """Return None if the lattice begins a new value. Raises as `put` does."""
+        value = self._values.get(key)
+        if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
+            self._discard_unless(None, lattice)
+            raise BadMessageError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
+        if value is None or value.kind.type == lattice.type:
+            return value
+        if replaces and lattice.type == anna.SET and value.kind.type == anna.LWW:
+            return None
+        self._discard_unless(None, lattice)
+        raise LatticeMismatchError(
+            f"the key {key!r} holds a {type_name(value.kind.type)} lattice, not {type_name(lattice.type)}"
+        )
+
+    def _apply(
+        self, key: str, value: StoredValue, change: RowChange, lattice: Lattice, *, is_new: bool
+    ) -> None:
+        """Add a merge to the batch, or undo it and raise StoreFullError."""
+        assert self._batch is not None
+        added = change.added_bytes + (_key_bytes(key) if is_new else 0)
+        if added > 0 and self.bytes + added > self._max_bytes_for(key):
+            change.undo()
+            self._discard_unless(None, lattice)
+            raise self._full()
+        if is_new and key in self._values:  # a value of another kind is replaced
+            self._delete(key)
+        self.on_failure(change.undo)
+        self._add_bytes(added)
+        if is_new:
+            self._set(self._values, key, value)
+        self._batch.rows.setdefault(key, {}).update(change.rows)
+        self.on_change(key)
 
     def remove(self, key: str) -> None:
         """Remove the key if it exists. This is committed as a `put` is.
