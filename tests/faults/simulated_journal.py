@@ -104,6 +104,7 @@ class Rules:
         self.sent_at: dict[str, float] = {}
         self.given_up: set[tuple[int, int]] = set()
         """The sessions and numbers of the runs whose executors have counted as gone."""
+        self._came_back: set[Work] = set()
         self._world = world
 
     def check(self, change: Change) -> None:
@@ -187,6 +188,7 @@ class Rules:
         require(has_cause, "a job comes back only if the sync of its row has failed", change.id)
         work = self.works[change.id] = world.work_in(change.arguments)
         work.is_lost = True
+        self._came_back.add(work)
         self.ended.discard(change.id)
         self.answered.discard(change.id)
 
@@ -248,6 +250,8 @@ class Rules:
         require(work.needs(source), "an error names an input of its call", work, source)
         if remote.cause != cb.RemoteError.RESULT_LOST:
             require(source.has_failed, "an error names the call that has caused it", work, source)
+        elif UNKNOWN in error and work in self._came_back:
+            self._world.seen["a refused job comes back without its input"] += 1
         elif UNKNOWN in error and source.is_lost:
             self._world.seen["a job fails with an input that was lost with the head"] += 1
             require(source not in work.ready_inputs, "a job keeps the results that are there", work, source)

@@ -125,7 +125,7 @@ def test_a_seed_always_gives_the_same_run() -> None:
 
 
 class Bug(NamedTuple):
-    """A piece of a method is replaced. Then runs with these features break the rule."""
+    """A piece of a method is replaced. The first run with these features that fails breaks the rule."""
 
     owner: object
     method: str
@@ -140,7 +140,7 @@ BUGS = {
         attempts, "_has_attempts_left", "< call.header.retries", "<= call.header.retries", "runs more often"
     ),
     "a restart forgets keys": Bug(
-        Restoring, "_indexes", "if call.header.key and", "if False and", "runs more often"
+        Restoring, "_indexes", "if call.header.key and", "if False and", "runs more often|gets its answer"
     ),
     "an executor does not save a start": Bug(Outcomes, "start", "self._save(", "(", "runs more often"),
     "a lost run is not reported": Bug(Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),
