@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -69,6 +70,29 @@ def test_long_calls_run_on_all_nodes(client: Client) -> None:
 
     calls = [client.submit(meet, 3) for _ in range(3)]
     assert {call.result(timeout=START_S) for call in calls} == {"127.0.0.1", RIGHT, LEFT}
+
+
+APP = """
+import os, time, ray, ray_sched
+
+@ray_sched.function
+def meet(counter):
+    met = ray_sched.connect().counter(counter)
+    met.add(1)
+    while met.value < 2:
+        time.sleep(0.02)
+    return os.environ["VERSION"], ray.util.get_node_ip_address()
+"""
+
+
+def test_an_app_runs_on_two_nodes_and_is_deployed_again(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "far.py").write_text(APP)
+    for version in "12":
+        client.deploy("far", env={"VERSION": version}, executors=(2, 2), folder=tmp_path)
+        calls = [client.function("far.meet")(f"app {version}") for _ in range(2)]
+        versions, nodes = zip(*[call.result(START_S) for call in calls], strict=True)
+        assert (versions, len({*nodes})) == ((version, version), 2)
+    client.remove("far")
 
 
 def test_after_the_idle_time_the_cpus_are_free_and_calls_bring_executors_back(client: Client) -> None:
