@@ -321,6 +321,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         check_consistency(consistency)
         message = build_function(function, name)
         self.register_message(message, timeout_s)
+        self._forget_options(name)
         self.calls.renewals.by_name[name] = partial(self.register_message, message)
         return RemoteFunction(self, name, consistency, function=function)
 

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, connect, default_host, reconnect
-from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.functions import RemoteFunction, plain, unless_deployed
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
@@ -42,7 +42,7 @@ from ray_sched.client.uploads.function_maker import (
     Decorator,
     FunctionOptions,
 )
-from ray_sched.client.uploads.registration import Snapshot, qualified_name
+from ray_sched.client.uploads.registration import Registration, Snapshot, qualified_name
 from ray_sched.code import declarations, sources
 from ray_sched.code.around import with_around
 from ray_sched.code.function_code import check_callable
@@ -167,7 +167,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
     handler = changes.get("on_failure")
     if callable(handler) and not isinstance(handler, RemoteFunction):
         handler = changes["on_failure"] = _declared_handler(handler)
-    of_calls = DEFAULTS.changed(changes) if changes else DEFAULTS
+    of_calls = DEFAULTS.changed(changes).of_decorator() if changes else DEFAULTS
     check_consistency(settings.get("consistency", "normal"))
 
     def declare(decorated: Any) -> DeclaredFunction[..., Any]:
@@ -231,7 +231,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
     @property
     def has_options(self) -> bool:
         """Whether it has other options than the source file gives it."""
-        return super().has_options and self._options != self._declaration.options
+        return super().has_options and self._options.values != self._declaration.options.values
 
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
         return DeclaredFunction(self._declaration, options)
@@ -245,10 +245,15 @@ class DeclaredFunction(RemoteFunction[P, R]):
     def _handler_name(self) -> str:
         return self._declaration.name or self.name  # a release reads it without a client
 
+    def is_deployed(self, client: Session) -> bool:
+        return self._declaration.name is not None and _is_deployed(client, self._declaration.name)
+
     def for_dag(self, client: Session) -> RemoteFunction[P, R]:
-        name = self._declaration.name
-        if name is None or not _is_deployed(client, name):
+        if (name := self._declaration.name) is None:
             return self
+        if not self.is_deployed(client):
+            copy = unless_deployed((name, self.function))
+            return RemoteFunction(client, name, options=self._options, function=copy)
         return RemoteFunction(client, name, function=client.stored_function(name))  # it calls by name
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
@@ -401,7 +406,9 @@ class _Declaration:
         _write(client, name, own)
         client.kvs.put_bytes(OF_FUNCTIONS + name, self.options.message().SerializeToString())
         try:
-            client.function(self.function, **self.settings)
+            Registration(
+                client, self.function, name, plain, kind=self.settings.get("executor") or ""
+            ).register()
         except BaseException:
             _write(client, name, known or _Version(0.0), waits=False)
             raise

@@ -57,6 +57,17 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     return by_value(call, plain, function)
 
 
+def unless_deployed(name_and_copy: tuple[str, Callable[..., Any]]) -> Callable[..., Any]:
+    """Return what a DAG contains of a declared function: a copy that runs until the function is deployed."""
+    name, function = name_and_copy
+
+    def ray_sched_copy(library: Any, /, *args: Any, **keywords: Any) -> Any:
+        deployed = library.deployed(name) if hasattr(library, "deployed") else None
+        return function(*args, **keywords) if deployed is None else deployed(library, *args, **keywords)
+
+    return by_value(ray_sched_copy, unless_deployed, name_and_copy)
+
+
 def applying(callables: Iterable[Any]) -> Callable[..., Any]:
     """Return a function that calls its first argument with the others.
 
@@ -124,7 +135,7 @@ def header_for_schedule(
         raise BadMessageError(f"{title(name)!r}: the jobs of a schedule take neither key, delay_s nor at")
     if needs.futures:
         raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
-    return pb.CallHeader(name=name, options=with_handler(client, options.of_job).message())
+    return with_handler(client, options.of_job).header(name)
 
 
 class NameOfOthers:
@@ -194,7 +205,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     @property
     def has_options(self) -> bool:
         """Whether it has other options than `executor`."""
-        return replace(self._options, executor=None) != DEFAULTS
+        return replace(self._options.values, executor=None) != DEFAULTS
 
     @property
     def call_options(self) -> Options:
@@ -235,6 +246,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
         """Return the function with a client. Only one from `ray_sched.function` has none of its own."""
         return self
+
+    def is_deployed(self, client: Session) -> bool:
+        """Return whether its code belongs to an app. Not for users."""
+        return False
 
     def for_dag(self, client: Session) -> RemoteFunction[P, R]:
         """Return the function of which a DAG contains a copy."""

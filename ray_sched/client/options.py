@@ -200,6 +200,10 @@ class Options:
         "`enqueue` raises `QueueFullError`, and other calls "
         "[wait in their program](http.md#too-many-requests).",
     )
+    declared: tuple[str, ...] = ()
+    """The options that come from a decorator, so that a release may replace them. Not for users."""
+    cleared: tuple[str, ...] = ()
+    """Those for which the caller has chosen the default, instead of a release's value. Not for users."""
 
     def __post_init__(self) -> None:
         for name, option in DECLARED.items():
@@ -234,7 +238,33 @@ class Options:
             if name not in DECLARED:
                 raise TypeError(f"there is no option {name!r}: use {', '.join(NAMES)}")
         start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
-        return replace(self, **{**start, **changes})  # type: ignore[arg-type]
+        defaults = [name for name, value in changes.items() if _is_default(name, value)]
+        cleared = [name for name in self.cleared if name not in changes]
+        cleared += [name for name in defaults if Where.BY_NAME in DECLARED[name].places]
+        declared = tuple(name for name in self.declared if name not in changes)
+        given: dict[str, Any] = {**start, **changes}
+        return replace(self, **given, declared=declared, cleared=tuple(sorted(cleared)))
+
+    def of_decorator(self) -> Options:
+        """Return these options as those that a function's source file gives it."""
+        chosen = [*self.chosen(), "retry_on"] if self.retries else self.chosen()
+        declared = tuple(name for name in options_in(Where.BY_NAME) if name in chosen)
+        return replace(self, declared=declared, cleared=()) if chosen else DEFAULTS
+
+    @property
+    def values(self) -> Options:
+        """These options without the record of who has chosen them."""
+        return replace(self, declared=(), cleared=())
+
+    def header(self, name: str) -> pb.CallHeader:
+        """Return the header of a call with these options."""
+        return pb.CallHeader(
+            name=name,
+            options=self.message(),
+            fingerprint=self.fingerprint,
+            declared_options=[DECLARED[each].wire_name for each in self.declared],
+            cleared_options=[DECLARED[each].wire_name for each in self.cleared],
+        )
 
     def of_dag(self, changes: Changes) -> Options:
         """As `changed`, for the call of a DAG. Raises InvalidDagError."""
@@ -259,9 +289,7 @@ class Options:
             option = DECLARED[name]
             given[option.wire_name] = option.values.to_wire(getattr(self, name))
         message = pb.CallOptions(**given)
-        if not self.retries:
-            message.ClearField("retry_on")
-        elif not message.retry_on:  # no names would mean all errors, and not only each `Exception`
+        if self.retries and not message.retry_on:  # no names would mean more than each `Exception`
             message.retry_on.extend(Errors().to_wire(self.retry_on))
         return message
 
@@ -276,3 +304,17 @@ DEFAULTS: Final = Options()
 def options_in(place: Where) -> dict[str, Option]:
     """Return the options that can be given in a place, by name."""
     return {name: option for name, option in DECLARED.items() if place in option.places}
+
+
+def _is_default(name: str, value: object) -> bool:
+    default = getattr(Options, name)
+    return type(value) is type(default) and value == default
+
+
+def by_name(stored: bytes) -> bytes:
+    """Return serialized `CallOptions` with only those that callers by name get."""
+    message = parse(pb.CallOptions, stored)
+    for option in DECLARED.values():
+        if Where.BY_NAME not in option.places:
+            message.ClearField(option.wire_name)  # type: ignore[arg-type]
+    return message.SerializeToString()

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
+from ray_sched.client.options import by_name
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -270,6 +271,7 @@ class Catalog:
                     self._registry.add_function(name)
                     self._updates.set_function(name, time.time_ns() // 1000)
                     self._updates.set_traits(name, OUR_FUNCTION)
+                self._updates.options = {name: by_name(each.options) for name, (_, each) in deployed.items()}
             self._deployed = deployed
             self._publish_all()
             for name, (_, function) in deployed.items():

@@ -111,10 +111,11 @@ class CatalogStore:
     def store_deployed(self, function: DeployedFunction) -> None:
         """Write what clients read of a deployed function. Its code is in its release."""
         name = function.name
-        values = {DEPLOYED + name: b"1", OF_FUNCTIONS + name: function.options}
-        self._kvs.put_many({key: self._kvs.last_write(key, value) for key, value in values.items()})
         body = Forwarder(self._address, name).body()
         self.store_function(cb.Function(name=name, body=body, signature=function.signature), True)
+        # The mark comes last: who finds it reads the body.
+        values = {DEPLOYED + name: b"1", OF_FUNCTIONS + name: function.options}
+        self._kvs.put_many({key: self._kvs.last_write(key, value) for key, value in values.items()})
 
     def is_deployed(self, function: str) -> bool:
         return bool(self._kvs.get_bytes(DEPLOYED + function))

@@ -415,6 +415,7 @@ class CallHandler:
             else:
                 plans[name] = plan_of(parse(cb.Dag, dag))
         self._functions.replicas.learn(update.settings, update.kinds)
+        self.owner.deployed_options = update.options
         self._dispatcher.codes.update(update.functions)
         self._dispatcher.traits.update(update.traits)
         for pin in update.pins:

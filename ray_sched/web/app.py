@@ -8,7 +8,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -384,9 +384,9 @@ def _options(request: Request, declared: Options) -> Options:
         if not 0 < len(key) <= MAX_KEY:
             raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
     query = request.query_params
-    given = {name: _option(query, name, each) for name, each in CALL_OPTIONS.items() if name in query}
+    given: Any = {name: _option(query, name, each) for name, each in CALL_OPTIONS.items() if name in query}
     try:
-        return replace(declared, key=key, **given) if given or key else declared
+        return declared.changed(given | {"key": key}) if given or key else declared
     except BadMessageError as error:
         raise ProblemError(422, str(error)) from None
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 from urllib.error import HTTPError
 
 import psutil
@@ -16,6 +17,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from ray_sched.client.options import OF_FUNCTIONS, Options
 from ray_sched.core.catalog.releases import KEPT
 from tests.apps.shop import ROOM, Project, RunningGroup
 from tests.commands import runs
@@ -159,6 +161,59 @@ print(type(work.version().exception()).__name__)
 """
     project.write({"old.py": program})
     assert project.run("old.py") == "FunctionNotFoundError\n"
+
+
+OLD_WORKER = """
+import pathlib, ray_sched, flaky, work
+client = ray_sched.connect()
+
+def attempts(function):
+    pathlib.Path("attempts.txt").write_text("")
+    function().exception()
+    return len(pathlib.Path("attempts.txt").read_text())
+
+dag = client.dag(lambda: work.version(), name="early")
+print(attempts(flaky.fail), type(dag().exception()).__name__)
+pathlib.Path("flaky.py").write_text(pathlib.Path("flaky.py").read_text().replace("retries=2", "retries=1"))
+client.deploy("work", "flaky", env={"VERSION": "1"})
+print(dag().result(), client.function(work.version)().result())
+by_name = client.function("flaky.fail")
+print(*map(attempts, [flaky.fail, flaky.fail.enqueue, by_name, by_name.options(retries=0)]))
+print(attempts(flaky.fail.options(retries=2)))
+try:
+    client.function(work.version, name="copy")
+except ray_sched.BadMessageError as error:
+    print(error)
+client.delete_dag("early")
+"""
+FLAKY = """
+import ray_sched
+
+@ray_sched.function(retries=2, retry_delay_s=0)
+def fail():
+    with open("attempts.txt", "a") as file:
+        file.write("x")
+    raise ValueError
+"""
+
+
+def test_a_program_from_before_the_deployment_gets_the_code_and_the_options_of_the_release(
+    project: Project, client: Client
+) -> None:
+    project.write({"old.py": OLD_WORKER, "flaky.py": FLAKY})
+    *printed, refusal = project.run("old.py").splitlines()
+    assert printed == ["3 KeyError", "1 1", "2 2 2 1", "3"]
+    assert "'work.version' is deployed" in refusal
+
+
+@pytest.mark.parametrize("register", [Client.register, Client.function])
+def test_a_function_does_not_get_the_options_of_the_decorated_one_that_it_replaces(
+    client: Client, register: Any
+) -> None:
+    client.kvs.put_bytes(f"{OF_FUNCTIONS}replaced", Options(retries=3).message().SerializeToString())
+    register(client, abs, name="replaced")
+    assert Options.of_function(client.kvs.get_bytes(f"{OF_FUNCTIONS}replaced") or b"") == Options()
+    client.remove("replaced")
 
 
 def test_a_registered_function_can_be_removed(client: Client) -> None:

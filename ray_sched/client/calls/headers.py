@@ -62,10 +62,7 @@ class Headers:
         options = options or DEFAULTS
         self._check(name, options)
         header = pb.CallHeader(
-            name=name,
             is_dag=is_dag,
-            options=options.message(),
-            fingerprint=options.fingerprint,
             note=options.note,
             function=function,
             consistency=check_consistency(consistency),
@@ -74,5 +71,6 @@ class Headers:
             prints=prints,
             depth=depth,
         )
+        header.MergeFrom(options.header(name))
         header.MergeFrom(self._sender)
         return header.SerializeToString()

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypedDict, TypeVar, 
 
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
-from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.around import Around, with_around
 from ray_sched.code.served import with_settings
+from ray_sched.errors import BadMessageError
 from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:
@@ -177,6 +179,13 @@ class FunctionMaker(Session):
                 self.function, name=name, executor=executor, consistency=consistency, batch_size=batch_size,
                 batch_wait_s=batch_wait_s, setup=setup, replicas=replicas, around=around,
             )  # fmt: skip
+        if isinstance(function, RemoteFunction) and function.is_deployed(self):
+            if name or batch_size or batch_wait_s or setup or replicas or around:
+                raise BadMessageError(
+                    f"function {function.title!r} is deployed: change its settings in its source file, and "
+                    "deploy it again"
+                )
+            return function.of_client(self)
         if isinstance(function, RemoteFunction) and function.is_plain:
             function, executor = function.function, executor or function.executor
         if isinstance(function, RemoteFunction) and (batch_size or setup or around):
@@ -191,9 +200,19 @@ class FunctionMaker(Session):
         registration = Registration(self, function, name, plain, kind=executor or "")
         if name is not None:
             registration.register()
+            self._forget_options(name)
         return RemoteFunction(self, registration, consistency, options=options)
 
     def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
         registration = Registration(self, function, None, plain, kind=options.executor or "")
         remote: RemoteFunction[..., Any] = RemoteFunction(self, registration, options=options)
         return remote(*args)
+
+    def _forget_options(self, name: str) -> None:
+        """Remove the options that a decorator has given the earlier function of this name."""
+        if not self.peer.has(Feature.SETTINGS):  # the scheduler reads none
+            return
+        if self._connection.is_in_callback() or self._kvs.is_in_callback():  # these must not wait
+            self._kvs.put_bytes_future(OF_FUNCTIONS + name, b"")
+        elif self._kvs.get_bytes(OF_FUNCTIONS + name):
+            self._kvs.put_bytes(OF_FUNCTIONS + name, b"")

@@ -36,6 +36,8 @@ class Update:
     """All public functions with batches or `setup`."""
     traits: dict[str, Traits] = field(default_factory=dict)
     """By function."""
+    options: dict[str, bytes] = field(default_factory=dict)
+    """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
 
 
 class Publisher:
@@ -49,6 +51,8 @@ class Publisher:
         """As `Update.kinds`. It is replaced, and never changed."""
         self.settings: dict[str, FunctionSettings] = {}
         """The same for `Update.settings`."""
+        self.options: dict[str, bytes] = {}
+        """The same for `Update.options`."""
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}
@@ -73,13 +77,35 @@ class Publisher:
         self._number += 1
         changes, self._changes = self._changes, {}
         traits, self._changed_traits = self._changed_traits, {}
-        return Update(self._epoch, self._number, False, changes, {}, pins, self.kinds, self.settings, traits)
+        return Update(
+            self._epoch,
+            self._number,
+            False,
+            changes,
+            {},
+            pins,
+            self.kinds,
+            self.settings,
+            traits,
+            self.options,
+        )
 
     def snapshot(self) -> Update:
         """Return everything. The next update continues from it."""
         dags, functions = dict[str, bytes | None](self._dags), {**self._functions}
         traits = {**self.traits}
-        return Update(self._epoch, self._number, True, dags, functions, (), self.kinds, self.settings, traits)
+        return Update(
+            self._epoch,
+            self._number,
+            True,
+            dags,
+            functions,
+            (),
+            self.kinds,
+            self.settings,
+            traits,
+            self.options,
+        )
 
 
 class UpdateOutcome(enum.Enum):

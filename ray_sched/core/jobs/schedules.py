@@ -20,6 +20,7 @@ from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
 from ray_sched.core.owner.option_checks import check_options, limits_in
+from ray_sched.core.owner.release_options import with_release
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import jobs_pb2
@@ -103,7 +104,8 @@ class Schedules:
         if before is not None and not before.has_ended:
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
         if ledger.recall_id(id, now) is None:
-            [call] = ledger.owner.table.add(header_of(row.header), [id], [row.arguments], now)
+            header = with_release(header_of(row.header), ledger.owner.deployed_options)
+            [call] = ledger.owner.table.add(header, [id], [row.arguments], now)
             ledger.owner.admit(call, now)
         return row._replace(last_job=id, last_at=at)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from ray_sched.config import Config
 from ray_sched.core.calls.blobs import Blobs
@@ -31,6 +31,7 @@ from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
 from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.owner.release_options import with_release
 from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.owner.steps import StepEnds
@@ -70,6 +71,8 @@ class CallOwner:
         self._notices: Notices = deque()
         notices = self._notices
         self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
+        self.deployed_options: Mapping[str, bytes] = {}
+        """As `Update.options`."""
         self.effects = effects = Effects()
         self.rules = rules = Rules()
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
@@ -159,6 +162,7 @@ class CallOwner:
         Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
         the calls whose results it needs.
         """
+        header = with_release(header, self.deployed_options)
         while True:
             refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
             self._pass_on(now)

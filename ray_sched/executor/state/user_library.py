@@ -11,13 +11,15 @@ from typing import Any, Final
 
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.core.catalog.registry import FUNCTIONS
+from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError
 from ray_sched.executor.state.lattice_values import revealed
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import parse_lattice
-from ray_sched.kvs.objects import set_lattice
-from ray_sched.serialization.values import PROTOCOL, dumps, dumps_as_original
+from ray_sched.kvs.objects import payload_of, set_lattice
+from ray_sched.serialization.values import PROTOCOL, dumps, dumps_as_original, loads_stored
 from ray_sched.wire.codec import check_name
 from ray_sched.wire.ports import Layout, tcp
 
@@ -94,6 +96,11 @@ class UserLibrary:
         if value is None and self._kvs.get(key) is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
         return value
+
+    def deployed(self, name: str) -> Any:
+        """Return what calls a function in its app; None if it is not deployed. Steps of DAGs use it."""
+        stored = self._cache.function(FUNCTIONS + name) if self._cache.is_marked(DEPLOYED + name) else None
+        return None if stored is None else loads_stored(payload_of(stored))
 
     def counter(self, key: str) -> Counter:
         """Return a shared counter, as `Client.counter` does. `set` and `dict` are similar."""

@@ -72,6 +72,7 @@ class ValueCache:
         """Files that are mapped already, for the next call."""
         self._small: dict[str, LWW] = {}
         """Small values are kept in the process, not in files."""
+        self._marks: dict[str, tuple[object, bool]] = {}
         self._max_age_s = max_age_s
 
     def get_many(self, keys: Mapping[str, bool]) -> dict[str, Lattice | CachedValue | None]:
@@ -131,6 +132,16 @@ class ValueCache:
         """Cache the object that was read from a lattice, if it is large."""
         if isinstance(lattice, LWW) and len(lattice.value) >= shared_files.LARGE_BYTES:
             self._files.add(key, obj, lattice.timestamp)
+
+    def is_marked(self, key: str) -> bool:
+        """Return whether a key has a value. It is read again if the store counts a change, or else each
+        second."""
+        version, known = self._changes.count(key) or int(time.monotonic()), self._marks.get(key)
+        if known is None or known[0] != version:
+            if len(self._marks) >= MAX_KEYS:
+                self._marks.clear()
+            known = self._marks[key] = version, bool(self._kvs.get_bytes(key))
+        return known[1]
 
     def function(self, key: str) -> Lattice | None:
         """Read a function. Pins load the same ones again and again, and calls wait meanwhile."""

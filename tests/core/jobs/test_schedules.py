@@ -10,6 +10,7 @@ from ray_sched.core.jobs.rows import Commit
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
+from ray_sched.wire.calls_pb2 import CallOptions
 from tests.core.group import arguments, given, header
 from tests.core.jobs.head import DAY, HOUR, START, Head
 
@@ -50,6 +51,14 @@ def test_each_time_makes_a_job_in_one_commit_with_the_advance(head: Head) -> Non
     )
     assert {id: job.schedule for id, job in head.jobs().items()} == {first: "report", now.last_job: "report"}
     assert not head.answers  # its program is not told
+
+
+def test_the_jobs_of_a_deployed_function_have_the_options_of_its_release(head: Head) -> None:
+    schedule(head, retries=5, priority=3, declared_options=["retries"])
+    head.handler.owner.deployed_options = {"f": CallOptions(retries=1, priority=7).SerializeToString()}
+    head.later(HOUR)
+    options = head.handler.owner.table.calls[listed(head)[0].last_job].header.options
+    assert (options.retries, options.priority) == (1, 3)
 
 
 def test_after_an_outage_the_latest_missed_time_runs_once(head: Head) -> None:
