@@ -28,6 +28,9 @@ TASKS = {"default": BACKEND | {"OPTIONS": {"queues": QUEUES}}}
 TASKS = """
 import os, time
 from pathlib import Path
+import ray_sched
+from asgiref.sync import sync_to_async
+from ray_sched.django import fresh_connections
 from django.db import connection
 from django.dispatch import receiver
 from django_tasks import signals, task
@@ -63,6 +66,18 @@ def third_attempt(context, x):
 def break_the_connection():
     connection.cursor().execute("SELECT 1")
     connection.connection.close()
+
+@ray_sched.function(around=fresh_connections)
+async def break_it_in_a_loop():
+    await sync_to_async(break_the_connection.func)()
+
+@ray_sched.function
+def tell(job):
+    note(job.error)
+
+@ray_sched.function(time_limit_s=0.5, on_failure=tell)
+def hang():
+    time.sleep(1000)
 
 @task(queue_name="single")
 def in_turn(name):
@@ -103,6 +118,14 @@ assert log.read_text().split() == ["RUNNING"] * 3 + ["SUCCESSFUL"]
 log.unlink()
 
 assert [ended(break_the_connection.enqueue()).status for _ in range(2)] == ["SUCCESSFUL"] * 2
+assert [break_it_in_a_loop().exception() for _ in range(2)] == [None] * 2
+
+assert isinstance(hang.enqueue().exception(), ray_sched.TimeLimitError)
+while not (told := client.jobs(function=tell)):
+    pass
+client.future(told[0].id).result()
+assert "time limit" in log.read_text()
+log.unlink()
 
 turns = [in_turn.using(priority=number).enqueue(number) for number in (0, -5, 0, 5)]
 pathlib.Path("open").touch()
@@ -140,7 +163,7 @@ def project(tmp_path: Path, group: RunningGroup, monkeypatch: pytest.MonkeyPatch
 
 def test_tasks_behave_as_django_describes_them(project: Project, client: Client) -> None:
     project.write({"settings.py": SETTINGS, "shop/__init__.py": "", "shop/tasks.py": TASKS, "main.py": MAIN})
-    project.command(*DEPLOY, "--executors", "1:1")
+    project.command(*DEPLOY, "--executors", "1:1", "--around", "ray_sched.django:fresh_connections")
     project.run()
 
 
