@@ -24,7 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -34,14 +34,14 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 
 from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
+from ray_sched.cluster.executor_kinds import FIRST_RETRY_S, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
-from ray_sched.config import Config, KindConfig
-from ray_sched.config.cores import usable_cores
+from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleasePhase
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.scaling import Needed, Placed, Scaling
+from ray_sched.core.placement.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
-from ray_sched.wire.kinds import CPU, GPU, is_release
+from ray_sched.wire.kinds import CPU, is_release
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -49,9 +49,6 @@ log = logging.getLogger(__name__)
 EXECUTOR_CLASS: Final = "ray_sched.executor.actor:ExecutorActor"
 WATCH_S: Final = 30.0
 """How long a call waits in an executor. If it never returned, the actor could not end."""
-FIRST_RETRY_S: Final = 0.2
-"""Time before an executor that Ray restarts is called again, and before another one takes the place of one
-that did not start. It doubles with each try."""
 MAX_RETRY_S: Final = 5.0
 START_S: Final = 60.0
 """Time that an executor on its group's host has to start before another one is started for it."""
@@ -125,55 +122,6 @@ class _Watched:
         return self.info.release.phase if self.info and self.info.release else None
 
 
-@dataclass
-class _Kind:
-    settings: KindConfig
-    scaling: Scaling
-    least: int
-    most: float
-    """How many executors Ray may place."""
-    to_add: str = "add executors"
-    error: str = ""
-    """Why the last one could not start."""
-    is_broken: bool = False
-    """Whether its settings were the reason, so that calls need not wait for the next try."""
-    start_at: float = 0.0
-    """When the next one may start."""
-    pause_s: float = FIRST_RETRY_S
-    release: WantedRelease | None = None
-
-
-def _kind(config: Config, name: str) -> _Kind:
-    executor, settings = config.executor, config.kinds[name]
-    least = max(0, executor.min_count - config.executors_on_host) if name == CPU else settings.count
-    most: float = settings.max_count or math.inf
-    if not config.ray_address:
-        most = settings.max_count or max(least, 1, usable_cores() // settings.num_cpus)
-        if name == CPU or (name == GPU and executor.gpu_count):  # they start with the group
-            least = most = 0
-    return _Kind(settings, Scaling(name, executor.idle_timeout_s), least, most)
-
-
-def _kind_of_release(config: Config, name: str, wanted: WantedRelease, before: _Kind | None) -> _Kind:
-    if wanted.kind not in config.kinds:
-        return _Kind(
-            KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
-        )
-    settings = config.kinds[wanted.kind]
-    most: float = settings.max_count or math.inf
-    if wanted.most is not None:
-        most = wanted.most
-    elif not config.ray_address:
-        most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
-    if before is not None:
-        return replace(before, least=wanted.least, most=most, release=wanted)
-    to_add = ray_nodes.to_add(settings, not config.ray_address)
-    if 0 < config.executor.max_count <= config.executors_on_host:
-        to_add = "raise executor.max_count, because an app needs executors of its own"
-    scaling = Scaling(name, config.executor.idle_timeout_s)
-    return _Kind(settings, scaling, wanted.least, most, to_add, release=wanted)
-
-
 class Executors:
     def __init__(
         self,
@@ -194,7 +142,7 @@ class Executors:
         self._demand = Demand()
         self.full: frozenset[str] = frozenset()
         """The kinds of `Demand.further` that have no room for another executor."""
-        self._kinds = {name: _kind(config, name) for name in config.kinds}
+        self._kinds = {name: state_of_kind(config, name) for name in config.kinds}
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
         """How many executors of all kinds Ray may place."""
         self._supply: Supply | None = None
@@ -310,50 +258,66 @@ class Executors:
     def _scale_kind(self, kind: str, now: float) -> SupplyOfKind:
         demand, state = self._demand, self._kinds[kind]
         placed = {name: self._described(each) for name, each in self._watched.items() if each.is_placed}
-        own = {each.address for each in self._watched.values() if each.is_placed}
-        others = sum(each == kind for address, each in demand.known.items() if address not in own)
-        returning = [each for each in self._watched.values() if not each.is_placed and each.info is None]
-        returning = [each for each in returning if now - each.since < START_S and each.kind == kind]
+        others, returning = self._of_others(kind), self._returning(kind, now)
         needed = max(demand.calls.get(kind, 0), demand.pins.get(kind, 0))
         most = min(state.most, self._most - sum(executor.kind != kind for executor in placed.values()))
-        makes_room = any(
-            other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
-            for other, supply in (self._supply or {}).items()
-            if other in self._kinds
-        )
-        missing = needed - others - len(returning)
         least = self._with_further(kind) if kind in demand.further else 0
         change = state.scaling.change(
-            missing, placed, now, least=max(least, state.least), most=max(least, most), makes_room=makes_room
-        )
-        for name in change.withdraw:
-            log.info("actor=%s found no room, and is not needed any more", name)
-            self._kill(name)
-        for name in change.leave:
-            self._leave(self._watched[name])
-        if now >= state.start_at and (self._config.ray_address or not state.to_add or least):
-            state.is_broken = False
-            for _ in range(change.start):
-                self._start(kind, now)
+            needed - others - returning, placed, now, least=max(least, state.least), most=max(least, most),
+            makes_room=self._has_to_make_room(kind, now),
+        )  # fmt: skip
+        self._carry_out(kind, change, now, has_least=bool(least))
         present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
-        to_add = state.to_add
-        if returning:
-            to_add = ""
-        elif state.is_broken:
-            to_add = f"correct executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
-        elif state.release is not None:  # its calls wait while its executors are replaced
-            pass
-        elif present and change.wanted >= most and all(e.info and e.address in demand.known for e in present):
-            # Before they have reported, their calls would fail for this reason.
-            to_add = f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
         return SupplyOfKind(
             max(needed, others + change.wanted),
             others + len(present) - len(starting),
             len(starting),
             self._why(kind, starting, now),
-            to_add,
+            "" if returning else self._to_add(kind, present, change.wanted, most),
         )
+
+    def _of_others(self, kind: str) -> int:
+        """Return how many known executors of a kind somebody else has started."""
+        own = {each.address for each in self._watched.values() if each.is_placed}
+        return sum(each == kind for address, each in self._demand.known.items() if address not in own)
+
+    def _returning(self, kind: str, now: float) -> int:
+        restarting = [each for each in self._watched.values() if not each.is_placed and each.info is None]
+        return sum(now - each.since < START_S and each.kind == kind for each in restarting)
+
+    def _has_to_make_room(self, kind: str, now: float) -> bool:
+        """Return whether another kind has no executor, and no room for one."""
+        return any(
+            other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
+            for other, supply in (self._supply or {}).items()
+            if other in self._kinds
+        )
+
+    def _carry_out(self, kind: str, change: Change, now: float, *, has_least: bool) -> None:
+        state = self._kinds[kind]
+        for name in change.withdraw:
+            log.info("actor=%s found no room, and is not needed any more", name)
+            self._kill(name)
+        for name in change.leave:
+            self._leave(self._watched[name])
+        if now >= state.start_at and (self._config.ray_address or not state.to_add or has_least):
+            state.is_broken = False
+            for _ in range(change.start):
+                self._start(kind, now)
+
+    def _to_add(self, kind: str, present: list[_Watched], wanted: int, most: float) -> str:
+        """Return what a user has to do for a further executor; "" if one starts by itself."""
+        state = self._kinds[kind]
+        if state.is_broken:
+            return f"correct executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
+        if state.release is not None:  # its calls wait while its executors are replaced
+            return state.to_add
+        # Before they have reported, their calls would fail for this reason.
+        have_reported = all(each.info and each.address in self._demand.known for each in present)
+        if present and wanted >= most and have_reported:
+            return f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
+        return state.to_add
 
     def _with_further(self, kind: str) -> int:
         """Return how many executors Ray has to place for `Demand.further`; 0 if there can be no more."""
@@ -422,7 +386,7 @@ class Executors:
         }
         for kind, wanted in releases.items():
             if (before := self._kinds.get(kind)) is None or before.release != wanted:
-                self._kinds[kind] = _kind_of_release(self._config, kind, wanted, before)
+                self._kinds[kind] = state_of_release(self._config, kind, wanted, before)
         ready = Counter[str]()
         for name, watched in [*self._watched.items()]:
             if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:

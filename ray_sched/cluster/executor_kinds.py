@@ -1,0 +1,67 @@
+"""How many executors of a kind may run, and how its latest start went. `executors.py` starts them."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final
+
+from ray_sched.cluster import ray_nodes
+from ray_sched.cluster.messages import WantedRelease
+from ray_sched.config import Config, KindConfig
+from ray_sched.config.cores import usable_cores
+from ray_sched.core.placement.scaling import Scaling
+from ray_sched.wire.kinds import CPU, GPU
+
+FIRST_RETRY_S: Final = 0.2
+"""Time before an executor that Ray restarts is called again, and before another one takes the place of one
+that did not start. It doubles with each try."""
+
+
+@dataclass
+class KindState:
+    settings: KindConfig
+    scaling: Scaling
+    least: int
+    most: float
+    """How many executors Ray may place."""
+    to_add: str = "add executors"
+    error: str = ""
+    """Why the last one could not start."""
+    is_broken: bool = False
+    """Whether its settings were the reason, so that calls need not wait for the next try."""
+    start_at: float = 0.0
+    """When the next one may start."""
+    pause_s: float = FIRST_RETRY_S
+    release: WantedRelease | None = None
+
+
+def state_of_kind(config: Config, name: str) -> KindState:
+    executor, settings = config.executor, config.kinds[name]
+    least = max(0, executor.min_count - config.executors_on_host) if name == CPU else settings.count
+    most: float = settings.max_count or math.inf
+    if not config.ray_address:
+        most = settings.max_count or max(least, 1, usable_cores() // settings.num_cpus)
+        if name == CPU or (name == GPU and executor.gpu_count):  # they start with the group
+            least = most = 0
+    return KindState(settings, Scaling(name, executor.idle_timeout_s), least, most)
+
+
+def state_of_release(config: Config, name: str, wanted: WantedRelease, before: KindState | None) -> KindState:
+    if wanted.kind not in config.kinds:
+        return KindState(
+            KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
+        )
+    settings = config.kinds[wanted.kind]
+    most: float = settings.max_count or math.inf
+    if wanted.most is not None:
+        most = wanted.most
+    elif not config.ray_address:
+        most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
+    if before is not None:
+        return replace(before, least=wanted.least, most=most, release=wanted)
+    to_add = ray_nodes.to_add(settings, not config.ray_address)
+    if 0 < config.executor.max_count <= config.executors_on_host:
+        to_add = "raise executor.max_count, because an app needs executors of its own"
+    scaling = Scaling(name, config.executor.idle_timeout_s)
+    return KindState(settings, scaling, wanted.least, most, to_add, release=wanted)
