@@ -198,7 +198,7 @@ class CallHandler:
 
     def flush(self, now: float) -> None:
         """Send the calls for which there is room, and all that the events since the last time have caused."""
-        owner, effects, out = self.owner, self.owner.effects, self._out
+        owner = self.owner
         self.work.go_on(now)
         if self._is_restoring:
             self.executors.flush(now)
@@ -212,6 +212,19 @@ class CallHandler:
         owner.blobs.flush()
         owner.results.callers.flush(now)
         self.save()
+        self._send_messages(now)
+        if has_jobs:
+            self.jobs.flush(now)
+        self.executors.flush(now)
+        self._start_outside_work()
+        if not self._reported and (self.waiting_calls or self._dispatcher.sent != self._sent_before):
+            self._report_needed(now)  # the next heartbeat would be later
+        if self._functions.replicas.is_due and self.synced.is_set():
+            self._report_replicas(now)
+
+    def _send_messages(self, now: float) -> None:
+        """Send answers and runs. The journal has to have their causes."""
+        effects, out = self.owner.effects, self._out
         if effects.to_callers:
             for address, parts in effects.to_callers:
                 out.push(address, *parts)
@@ -228,22 +241,19 @@ class CallHandler:
                 if port == CALL:
                     self._events.add(ExecutorBusy(original.address, now))
             effects.to_originals.clear()
-        if has_jobs:
-            self.jobs.flush(now)
-        self.executors.flush(now)
+
+    def _start_outside_work(self) -> None:
+        """Carry out the effects on the store and on connections."""
+        effects = self.owner.effects
         if effects.writes or effects.fallbacks or effects.probes or effects.closed:
             self._outside.write(effects.writes, effects.fallbacks)
             for executor in effects.probes:
                 self._outside.probe(executor)
             for address in effects.closed:
-                out.close_caller(address)
+                self._out.close_caller(address)
             effects.writes, effects.fallbacks, effects.probes, effects.closed = [], [], [], []
         while effects.removals:
             self._outside.remove(effects.removals.pop())
-        if not self._reported and (self.waiting_calls or self._dispatcher.sent != self._sent_before):
-            self._report_needed(now)  # the next heartbeat would be later
-        if self._functions.replicas.is_due and self.synced.is_set():
-            self._report_replicas(now)
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
