@@ -1,0 +1,50 @@
+"""`python -m benchmarks.history`: what counting for the history adds to a call.
+
+The history cannot be turned off, and its cost is below the noise of whole calls. So this times the counting
+of one call alone, which is the dearest case, and divides it by the time of a call in a real group. The write
+to the disk is left out: another thread makes it, once in 10 s.
+
+The exit code is 1 from 3 % on.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import timeit
+from typing import Final
+
+import ray_sched
+from ray_sched.core.calls.call import Call, header_of
+from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent
+from ray_sched.core.stats.tallies import Tallies
+from ray_sched.wire.calls_pb2 import CallHeader
+
+LIMIT: Final = 0.03
+ROUNDS: Final = 20
+CALLS: Final = 200
+
+
+def main() -> int:
+    tallies, sent = Tallies(), Sent(("10.0.0.1", 0), 1, ((1, 0),))
+    calls = [Call("1", header_of(CallHeader(name="f").SerializeToString()), b"", 0.0)]
+
+    def count() -> None:
+        tallies.count(calls, SEND, sent, 1.0)
+        tallies.count(calls, END, SUCCEEDED, 2.0)
+
+    with ray_sched.start(executors=1) as client:
+        function = client.function(abs)
+        function(1).result()
+        rounds = [
+            [timeit.timeit(each, number=CALLS) / CALLS for each in (count, lambda: function(1).result())]
+            for _ in range(ROUNDS)
+        ]
+    counting_s, call_s = map(statistics.median, zip(*rounds, strict=True))
+    share: float = statistics.median(counting / call for counting, call in rounds)
+    print(f"counting {counting_s * 1e6:.1f} us, a call {call_s * 1e6:.0f} us: {share:.2%}")
+    return int(share >= LIMIT)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
