@@ -175,15 +175,15 @@ lock: $(VENV)/.installed-dev
 	$(call compile,run,--constraint requirements/dev.txt)
 	$(call compile,docs,--constraint requirements/dev.txt --extra docs)
 	$(call compile,local-mode,--extra local-mode --extra test)
-	$(call compile,packages,--constraint requirements/dev.txt,pandas)
+	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py pandas tables xarray zarr)
 	$(LOCK_LOWEST)
 
 # With the build tools, and the oldest pandas that this Dask takes.
 LOCK_LOWEST = printf '%s\n' 'setuptools>=77' 'pandas>=2.0' | $(UV_COMPILE) --resolution lowest-direct --extra lowest \
 	--output-file requirements/lowest.txt pyproject.toml -
 
-# $(call compile,LOCK,OPTIONS,PACKAGE): without a package, those of pyproject.toml and the build tools.
-compile = echo $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
+# $(call compile,LOCK,OPTIONS,PACKAGES): without packages, those of pyproject.toml and the build tools.
+compile = printf '%s\n' $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
 UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.10 --generate-hashes \
 	--no-emit-index-url --no-annotate --custom-compile-command "make lock"
 

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 T = TypeVar("T")
 
 MOVED: Final = {
+    "ray_sched.client.calls.dask_graphs": "ray_sched.client.graphs.tasks",
     "ray_sched.client.closures": "ray_sched.client.uploads.closures",
     "ray_sched.client.large_variables": "ray_sched.code.large_variables",
     "ray_sched.client.nesting": "ray_sched.runtime.nesting",

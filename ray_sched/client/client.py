@@ -12,12 +12,12 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client import tracing
-from ray_sched.client.calls import dask_graphs
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
 from ray_sched.client.future import Future
+from ray_sched.client.graphs import computing
 from ray_sched.client.jobs import Job, Jobs
 from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
@@ -455,7 +455,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         """Compute keys of a graph of [Dask](dask.md). Dask calls this for `compute(scheduler=client)`."""
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: connect again")
-        return dask_graphs.compute(self, graph, keys, options)
+        return computing.compute(self, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Close the client when all its calls are done, as every `concurrent.futures.Executor`.

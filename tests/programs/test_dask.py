@@ -1,10 +1,12 @@
 """Dask's collections with a client as their scheduler. Dask's synchronous scheduler has the right answers."""
 
 import concurrent.futures
+import contextlib
 import glob
 import operator
 import os
 import pickle
+import queue
 import shutil
 import signal
 import tempfile
@@ -18,10 +20,12 @@ import dask.bag as db
 import numpy as np
 import partd
 import pytest
+from dask.utils import SerializableLock
 
 import ray_sched
-from ray_sched.client.calls import dask_graphs
-from ray_sched.errors import BadMessageError
+from ray_sched.client.graphs import computing, tasks
+from ray_sched.client.graphs.locks import JoinedLocks
+from ray_sched.errors import BadMessageError, ExecutorDiedError
 from tests.programs.conftest import HOST
 from tests.programs.test_files import CONNECT, PACKAGES
 from tests.programs.test_pipelines import results_here
@@ -66,7 +70,7 @@ def test_bags(client, shuffle, tmp_path, monkeypatch):
 
 
 def test_an_executor_without_the_folder_of_a_shuffle_says_what_to_do(tmp_path):
-    sent = pickle.dumps(dask_graphs._ShuffleFolder(partd.Python(partd.File(str(tmp_path / "shuffle")))))
+    sent = pickle.dumps(tasks.ShuffleFolder(partd.Python(partd.File(str(tmp_path / "shuffle")))))
     shutil.rmtree(tmp_path / "shuffle")  # as on another machine
     with pytest.raises(FileNotFoundError, match=r"dataframe\.shuffle\.method"):
         pickle.loads(sent)
@@ -75,9 +79,9 @@ def test_an_executor_without_the_folder_of_a_shuffle_says_what_to_do(tmp_path):
 def test_data_frames(program):
     program.write({"main.py": CONNECT + """
 import dask, dask.dataframe as dd, numpy as np, pandas as pd
-from ray_sched.client.calls import dask_graphs
+from ray_sched.client.graphs import rewriting
 
-dask_graphs._ShuffleFolder = None  # shuffles must not need one machine
+rewriting.ShuffleFolder = None  # shuffles must not need one machine
 table = pd.DataFrame({"key": np.arange(1000) * 7 % 13, "value": np.arange(1000.0)[::-1]})
 frame = dd.from_pandas(table, npartitions=4)
 for each in (
@@ -180,7 +184,7 @@ def test_results_are_freed_as_they_are_used(client):
 
 
 def test_a_graph_may_have_more_tasks_than_can_be_open(client, monkeypatch):
-    monkeypatch.setattr(dask_graphs, "MAX_OPEN_CALLS", 3)
+    monkeypatch.setattr(computing, "MAX_OPEN_CALLS", 3)
     graph = {("x", 0): 0} | {("x", n + 1): (operator.add, ("x", n), ("x", n // 2)) for n in range(100)}
     assert client(graph, ("x", 100)) == dask.get(graph, ("x", 100))
 
@@ -222,6 +226,86 @@ def test_keywords_are_options_of_the_calls(client, tmp_path):
     assert dask.delayed(fail_once)().compute(scheduler=client, retries=1, num_workers=2) == 1
 
 
+def add_one(path, *locks):
+    """Without a lock, tasks that run at the same time lose counts."""
+    with contextlib.ExitStack() as held:
+        for lock in locks:
+            held.enter_context(lock)
+        count = len(path.read_text())
+        time.sleep(0.03)
+        path.write_text("+" * (count + 1))
+
+
+@pytest.mark.parametrize("make", [SerializableLock, threading.Lock, threading.RLock])
+def test_a_lock_holds_for_all_executors_and_graphs(client, tmp_path, make):
+    lock, path = make(), tmp_path / "count"
+    path.touch()
+    graphs = [[dask.delayed(add_one)(path, given) for _ in range(8)] for given in (lock, dask.delayed(lock))]
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        assert len([*threads.map(lambda graph: dask.compute(graph, scheduler=client), graphs)]) == 2
+    assert path.read_text() == "+" * 16
+
+
+def test_a_task_may_have_several_locks(client, tmp_path):
+    locks, paths = [SerializableLock(), threading.Lock()], [tmp_path / "a", tmp_path / "b"]
+    for path in paths:
+        path.touch()
+
+    def add_to_both(locks):
+        for path in paths:
+            add_one(path, *locks)
+
+    def task_for(number):
+        return [(add_one, paths[0], locks[0]), (add_one, paths[1], locks[1]), (add_to_both, locks)][
+            number % 3
+        ]
+
+    graph = {("count", number): task_for(number) for number in range(18)}
+    client(graph, [*graph])
+    assert [path.read_text() for path in paths] == ["+" * 12] * 2
+
+
+def test_locks_are_joined_only_after_their_calls_have_ended():
+    joined, waits = JoinedLocks(), []
+    given = ["a"], ["b"], ["b", "c"], ["c", "a"], ["b"], ["d"]
+    names = [joined.name_for({*each}, lambda each=each: waits.append(each)) for each in given]
+    assert names == ["a", "b", "b", "a", "a", "d"] and waits == [["c", "a"]]
+
+
+def test_a_lock_ends_with_its_executor(client, tmp_path):
+    def die(lock):
+        lock.acquire()
+        os._exit(1)
+
+    lock, path = SerializableLock(), tmp_path / "count"
+    path.touch()
+    with pytest.raises(ExecutorDiedError):
+        dask.delayed(die)(lock).compute(scheduler=client, retries=0)
+    dask.delayed(add_one)(path, lock).compute(scheduler=client)
+    assert path.read_text() == "+"
+
+
+def test_only_the_write_of_a_block_has_the_lock(client, tmp_path):
+    def meet(block, block_id=None):
+        (tmp_path / f"started{block_id[0]}").touch()
+        while len([*tmp_path.glob("started*")]) < 2:
+            time.sleep(0.01)
+        return block + 1
+
+    class Folder:
+        def __setitem__(self, index, block):
+            (tmp_path / f"block{index[0].start}").write_text(str(block))
+
+    blocks = da.arange(4, chunks=2).map_blocks(meet, meta=np.array([0])) * 2
+    da.store(blocks, Folder(), scheduler=client, time_limit_s=120)
+    assert [(tmp_path / name).read_text() for name in ("block0", "block2")] == ["[2 4]", "[6 8]"]
+
+
+def test_a_task_cannot_pass_on_a_lock_of_threads(client):
+    with pytest.raises(Exception, match=r"cannot pickle '_thread\.lock'"):
+        dask.delayed(lambda lock: lock)(threading.Lock()).compute(scheduler=client)
+
+
 def test_mistakes_are_named(client):
     with pytest.raises(TypeError, match="use submit"):
         client(abs, -1)
@@ -229,7 +313,7 @@ def test_mistakes_are_named(client):
         client({"a": 1}, "b")
     with pytest.raises(RuntimeError, match="Cycle"):
         client({"a": (abs, "b"), "b": (abs, "a")}, "a")
-    with pytest.raises(BadMessageError, match=r"task 'a' cannot be pickled.*lock"):
-        client({"a": (id, threading.Lock())}, "a")
+    with pytest.raises(BadMessageError, match=r"task 'a' cannot be pickled.*lock.*only a copy"):
+        client({"a": (id, queue.Queue())}, "a")
     with pytest.raises(BadMessageError, match="retries"):
         client({"a": 1}, "a", retries=-1)

@@ -1,0 +1,224 @@
+"""Runs the graph of a Dask collection: each task is a call, and its dependencies are the call's inputs.
+
+- Calls are made in Dask's order, which finishes one branch before it starts the next.
+- A future is dropped when the last call that needs it is made. Then the scheduler can free its result.
+- A call holds its lock from start to end. So a task with a lock is split from those fused with it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import queue
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.future import Future
+from ray_sched.client.graphs import rewriting
+from ray_sched.client.graphs.locks import JoinedLocks
+from ray_sched.client.graphs.rewriting import Graph, Key
+from ray_sched.client.graphs.tasks import PickledTask, TaskPickler
+from ray_sched.client.options import DEFAULTS, Where, options_in
+from ray_sched.client.session import Session
+from ray_sched.client.uploads.registration import Registration
+from ray_sched.errors import BadMessageError, OtherPythonError
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import add_note
+from ray_sched.serialization import own_modules
+from ray_sched.wire.codec import BATCH_CALLS
+
+OPTIONS: Final = tuple(options_in(Where.DASK))
+"""The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
+MAX_OPEN_CALLS: Final = 4096
+MAX_OPEN_BYTES: Final = 1 << 28
+"""Of the arguments of open calls."""
+SMALL_TASK_BYTES: Final = 1000
+"""`call_many` takes no larger arguments."""
+MAX_NAMES: Final = 200
+"""Tasks with further names share one: each name is a function that has to be registered."""
+
+
+def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, Any]) -> Any:
+    """Return the values of a key, or of nested lists of keys. Raises the error of the first task that fails.
+
+    `collection` is a graph, or has one.
+    """
+    if not isinstance(collection, Mapping) and not hasattr(collection, "__dask_graph__"):
+        raise TypeError(
+            f"a client takes Dask's graphs, not a {type(collection).__name__}: for a function, use submit"
+        )
+    wanted = dict.fromkeys(_flattened(keys))
+    graph = rewriting.needed_for(rewriting.graph_of(collection), wanted)
+    with contextlib.ExitStack() as at_end:
+        rewriting.make_shuffle_folders(graph, at_end)
+        calls = _GraphCalls(client, keywords)
+        at_end.callback(calls.cancel)
+        return _nested(keys, calls.run(graph, wanted))
+
+
+def _flattened(keys: Any) -> Iterator[Key]:
+    if isinstance(keys, list):
+        for each in keys:
+            yield from _flattened(each)
+    else:
+        yield keys
+
+
+def _nested(keys: Any, values: Mapping[Key, Any]) -> Any:
+    return tuple(_nested(each, values) for each in keys) if isinstance(keys, list) else values[keys]
+
+
+def _is_large(value: Any) -> bool:
+    from dask.sizeof import sizeof
+
+    return bool(sizeof(value) >= LARGE_BYTES)
+
+
+class _GraphCalls:
+    """The calls for one graph."""
+
+    def __init__(self, client: Session, keywords: Mapping[str, Any]) -> None:
+        from dask import _task_spec
+
+        self._dask: Any = _task_spec
+        self._client = client
+        changes: Any = {name: keywords[name] for name in OPTIONS if name in keywords}
+        self._options = DEFAULTS.changed(changes) if changes else DEFAULTS
+        self._pickler = TaskPickler()
+        self._locks = JoinedLocks()
+        self._names: set[str] = set()
+        self._functions: dict[tuple[Any, ...], RemoteFunction[..., Any]] = {}
+        """By the name of the tasks, and the ids of their code. Each function keeps its code alive."""
+        self._sources: dict[Key, Any] = {}
+        """For each key that is still needed: its future, or its `DataNode`."""
+        self._batch: dict[Key, tuple[Any, ...]] = {}
+        """The arguments of the next calls of `_batch_function`. They share a message."""
+        self._batch_function: RemoteFunction[..., Any] | None = None
+        self._open: dict[Future[Any], Key] = {}
+        self._open_bytes = 0
+        self._ended = queue.SimpleQueue[Future[Any]]()
+
+    def run(self, graph: Graph, wanted: Iterable[Key]) -> dict[Key, Any]:
+        """Return the values of some keys."""
+        own_modules.find()
+        sources = self._sources
+        uses = Counter(itertools.chain(wanted, *[node.dependencies for node in graph.values()]))
+        for key in rewriting.in_order(graph):
+            node = graph[key]
+            self._add(key, node, is_shared=uses[key] > 1)
+            for each in node.dependencies:
+                uses[each] -= 1
+                if not uses[each]:
+                    del sources[each]
+        self._wait_for_all()
+        return {
+            key: each.result()[0] if type(each) is Future else each.value for key, each in sources.items()
+        }
+
+    def cancel(self) -> None:
+        """Cancel the calls that no executor has yet."""
+        futures, self._open = [*reversed(self._open)], {}  # or later ones take the places of earlier ones
+        self._client.calls.cancel_all(futures)
+
+    def _add(self, key: Key, node: Any, is_shared: bool) -> None:
+        """Give a node its source. Data needs a call only if it is large, and several tasks need it."""
+        sources = self._sources
+        if not sources.keys() >= node.dependencies:
+            self._send_batch()
+        if type(node) is self._dask.Alias:
+            sources[key] = sources[node.target]
+        elif type(node) is self._dask.DataNode and not (is_shared and _is_large(node.value)):
+            sources[key] = node
+        else:
+            self._add_task(key, node)
+
+    def _add_task(self, key: Key, node: Any) -> None:
+        futures, values = {}, {}
+        for each in node.dependencies:
+            if type(source := self._sources[each]) is Future:
+                futures[each] = source
+            else:
+                values[each] = source.value
+        try:
+            task = self._pickler.dumps(node, [*futures], values)
+        except OtherPythonError:
+            raise
+        except Exception as error:
+            raise BadMessageError(
+                f"task {key!r} cannot be pickled: {type(error).__name__}: {error}"
+            ) from error
+        if task.locks and type(node) is self._dask.DataNode:  # the tasks that use it need the locks
+            self._sources[key] = node
+        elif task.locks and (pieces := rewriting.unfused(key, node)):
+            for piece in pieces:
+                self._add(piece, pieces[piece], is_shared=False)
+            self._send_batch()
+            for piece in pieces.keys() - {key}:
+                del self._sources[piece]
+        else:
+            self._add_call(key, task, [*futures.values()])
+
+    def _add_call(self, key: Key, task: PickledTask, futures: list[Future[Any]]) -> None:
+        """Add the call for a task to the batch. The calls before it go first, unless they are alike."""
+        if (function := self._function(key, task)) is not self._batch_function:
+            self._send_batch()
+        if task.locks:
+            self._send_batch()
+            function = function.options(lock=self._locks.name_for(task.locks, self._wait_for_all))
+        self._batch_function, self._batch[key] = function, (task.body, *futures)
+        if futures or task.locks or len(task.body) > SMALL_TASK_BYTES or len(self._batch) >= BATCH_CALLS:
+            self._send_batch()
+
+    def _send_batch(self) -> None:
+        function, batch, self._batch = self._batch_function, self._batch, {}
+        if function is None or not batch:
+            return
+        futures = function.fixed(False).call_many([*batch.values()]) if len(batch) > 2 else None
+        for key, future in zip(batch, futures or itertools.starmap(function, batch.values()), strict=True):
+            self._sources[key], self._open[future] = future, key
+            self._open_bytes += future.argument_bytes
+            future.add_done_callback(self._ended.put)
+            if future.locks:
+                future.check_wait()
+        self._take_ended(MAX_OPEN_CALLS)
+
+    def _function(self, key: Key, task: PickledTask) -> RemoteFunction[..., Any]:
+        from dask.utils import key_split
+
+        if (name := key_split(key)) not in self._names:
+            if len(self._names) < MAX_NAMES and name.isprintable() and 0 < len(name) < 100:
+                self._names.add(name)
+            else:
+                name = "task"
+        identity = name, *map(id, task.code)
+        if (function := self._functions.get(identity)) is None:
+            registration = Registration(self._client, task.runner(name), None, plain)
+            function = RemoteFunction(self._client, registration, options=self._options)
+            self._functions[identity] = function
+        return function
+
+    def _wait_for_all(self) -> None:
+        self._send_batch()
+        self._take_ended(0)
+
+    def _take_ended(self, most_open: int) -> None:
+        """Forget the calls that have ended, and wait until few enough are open. Raises a task's error."""
+        while True:
+            if not self._ended.empty():
+                future = self._ended.get()
+            elif len(self._open) > most_open or (self._open_bytes > MAX_OPEN_BYTES and len(self._open) > 1):
+                self._client.calls.batches.send()
+                with nesting.waiting():
+                    future = self._ended.get()
+            else:
+                return
+            key = self._open.pop(future)
+            self._open_bytes -= future.argument_bytes
+            is_result = (raw := future.at_hand) is not None and b"ERROR" not in raw[:64]
+            if not is_result and future.large is None and (error := future.exception()) is not None:
+                with contextlib.suppress(Exception):  # the error's class may be frozen
+                    add_note(error, f"Dask's task {key!r} has failed")
+                raise error

@@ -1,0 +1,82 @@
+"""The open files in a graph. An executor opens each of them anew for a task.
+
+HDF5 and netCDF keep parts of an open file in memory. So a file that tasks write is open in one process
+at a time: the program closes it, and each task opens and closes it while it has the file's lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+from ray_sched.client.graphs import locks
+from ray_sched.runtime import placeholders
+
+_DRIVERS_FOR_PATHS: Final = ("sec2", "stdio", "windows", "direct")
+"""With the others, an HDF5 file is in memory, in a Python object, or in several files."""
+
+Reducer = Callable[[Any, set[str]], Any]
+"""Returns how to pickle an object, and adds the names of the locks that its task needs."""
+
+_at_end: Final[ContextVar[contextlib.ExitStack]] = ContextVar("at_end")
+
+
+@contextlib.contextmanager
+def closed_afterwards() -> Iterator[None]:
+    """Close the files for writing that are unpickled within the block."""
+    with contextlib.ExitStack() as at_end, placeholders.using(_at_end, at_end):
+        yield
+
+
+def reducer_for(obj: Any) -> Reducer | None:
+    """Return None for the objects of a class that has no open files."""
+    return next((each for kind, each in _REDUCERS.items() if locks.is_instance(obj, *kind)), None)
+
+
+def _reduce_manager(manager: Any, names: set[str]) -> Any:
+    """xarray's manager opens its file again whenever that is needed."""
+    if not _is_for_writing(manager):
+        return NotImplemented
+    names.add(locks.of_file(str(manager._args[0]) if manager._args else repr(manager)))
+    manager.close()
+    return _manager_for_task, (type(manager), manager.__getstate__())
+
+
+def _is_for_writing(manager: Any) -> bool:
+    return isinstance(manager._mode, str) and not {*manager._mode}.isdisjoint("wax+")
+
+
+def _manager_for_task(kind: Any, state: Any) -> Any:
+    manager = kind.__new__(kind)
+    manager.__setstate__(state)
+    _at_end.get().callback(manager.close)
+    return manager
+
+
+def _reduce_hdf5(item: Any, names: set[str]) -> Any:
+    """Tasks can read a file, group or data set of h5py."""
+    file = item.file
+    if file.driver not in _DRIVERS_FOR_PATHS or item.name is None:
+        raise TypeError(f"executors cannot open {item!r}: give it a name in a file, or read it into an array")
+    is_written = file.mode != "r"
+    if is_written:
+        file.flush()
+    name = None if locks.is_instance(item, "h5py", "File") else item.name
+    return _open_hdf5, (os.path.abspath(file.filename), name, is_written)
+
+
+def _open_hdf5(path: str, name: str | None, is_written: bool) -> Any:
+    """h5py closes the file when nothing refers to it. If the program may write it, HDF5 has locked it."""
+    import h5py
+
+    file = h5py.File(path, "r", locking=False if is_written else None)
+    return file if name is None else file[name]
+
+
+_REDUCERS: Final[dict[tuple[str, str], Reducer]] = {
+    ("xarray.backends.file_manager", "CachingFileManager"): _reduce_manager,
+    ("h5py", "HLObject"): _reduce_hdf5,
+}

@@ -1,0 +1,150 @@
+"""How a task travels: the program pickles it, and an executor runs it.
+
+- A task travels as a pickle. The program's code in it travels with the call's function instead, so only once.
+- A result travels in a list, so that nothing takes it for a reference, an error or a stream.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from types import FunctionType, GeneratorType, ModuleType
+from typing import Any, Final
+
+import cloudpickle
+
+from ray_sched.client.graphs import files, locks
+from ray_sched.code.captured import is_code
+from ray_sched.pickling import by_value
+from ray_sched.runtime import placeholders
+from ray_sched.serialization import own_modules
+
+_LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
+
+
+# --- what executors run ---
+
+_code: Final[ContextVar[Sequence[Any]]] = ContextVar("code")
+"""The program's code for the task that is being unpickled."""
+
+
+def _code_at(index: int) -> Any:
+    return _code.get()[index]
+
+
+def _run(code: Sequence[Any], task: bytes, inputs: Sequence[list[Any]]) -> list[Any]:
+    with files.closed_afterwards():
+        with placeholders.using(_code, code):
+            node, keys, values = pickle.loads(task)
+        for key, (value,) in zip(keys, inputs, strict=True):
+            values[key] = value
+        result = node(values)
+        return [iter([*result]) if isinstance(result, _LAZY) else result]
+
+
+def _runner(name_and_code: tuple[str, Sequence[Any]]) -> Callable[..., Any]:
+    """Return the function for some tasks. The scheduler learns run times by function."""
+    name, code = name_and_code
+
+    def run(task: bytes, *inputs: list[Any]) -> list[Any]:
+        return _run(code, task, inputs)
+
+    run.__name__ = name
+    return by_value(run, _runner, name_and_code)
+
+
+def _open_shuffle_folder(path: str, store: bytes) -> Any:
+    """Dask would make a missing folder anew, and the result would lack the data of other machines."""
+    if not os.access(path, os.W_OK):
+        raise FileNotFoundError(
+            f"Dask shuffles through the program's folder {path}, which this executor cannot use: call "
+            'dask.config.set({"dataframe.shuffle.method": "tasks"}) before you build the collection'
+        )
+    return pickle.loads(store)
+
+
+# --- in the client ---
+
+
+class ShuffleFolder:
+    """Its pickle loads as Dask's store for a shuffle on disk, a `partd`."""
+
+    def __init__(self, store: Any) -> None:
+        self._store = file = store
+        while not hasattr(file, "path"):
+            file = file.partd
+        self.path: str = file.path
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _open_shuffle_folder, (self.path, cloudpickle.dumps(self._store))
+
+
+@dataclass(slots=True)
+class PickledTask:
+    body: bytes = b""
+    code: list[Any] = field(default_factory=list)
+    """The program's functions, classes and modules, which `_code_at` has to find."""
+    locks: set[str] = field(default_factory=set)
+    """The names of the locks that the task needs."""
+
+    def runner(self, name: str) -> Callable[..., Any]:
+        """Return the function for all tasks with this name and code."""
+        return _runner((name, tuple(self.code)))
+
+
+class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Leaves the program's code out, and notes what else a task needs."""
+
+    def __init__(self) -> None:
+        self._file = io.BytesIO()
+        super().__init__(self._file, 5)
+        self._task = PickledTask()
+        self._arguments: Sequence[Any] = ()
+        self._by_name: dict[int, Any] = {}
+        """By id: the functions and classes that executors import. Finding that out takes long."""
+        self._ordinary: set[type] = set()
+        """Classes whose objects are neither locks nor files."""
+
+    def dumps(self, node: Any, keys: Sequence[Any], values: Mapping[Any, Any]) -> PickledTask:
+        """Pickle a task with the values of some of its inputs. Those of `keys` are arguments of its call."""
+        task = self._task = PickledTask()
+        self._arguments = node, values
+        try:
+            pickle.Pickler.dump(self, (node, keys, values))
+            task.body = self._file.getvalue()
+            return task
+        finally:
+            self.memo: Any = {}  # `clear_memo` would keep the size of the largest one
+            self._arguments = ()
+            self._file.seek(0)
+            self._file.truncate()
+
+    def reducer_override(self, obj: Any) -> Any:
+        if id(obj) in self._by_name or type(obj) in self._ordinary:
+            return NotImplemented
+        return self._reduce_code(obj) if is_code(obj) else self._reduce_object(obj)
+
+    def _reduce_object(self, obj: Any) -> Any:
+        if locks.is_lock(obj):
+            return locks.reduce(obj, self._arguments, self._task.locks)
+        if (reduce := files.reducer_for(obj)) is not None:
+            return reduce(obj, self._task.locks)
+        self._ordinary.add(type(obj))
+        return NotImplemented
+
+    def _reduce_code(self, obj: Any) -> Any:
+        kind = type(obj)
+        module = getattr(obj, "__name__" if kind is ModuleType else "__module__", None)
+        if (isinstance(module, str) and own_modules.is_own(module)) or (
+            kind is FunctionType and own_modules.is_own(obj.__globals__.get("__name__") or "builtins")
+        ):
+            self._task.code.append(obj)
+            return _code_at, (len(self._task.code) - 1,)
+        if (reduced := super().reducer_override(obj)) is NotImplemented:
+            self._by_name[id(obj)] = obj
+        return reduced
