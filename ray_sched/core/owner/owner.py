@@ -263,6 +263,7 @@ class CallOwner:
         for call, error in self.dispatcher.take_expired(now):
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
+        self.pauses.drop_outdated()
         self.results.expire(now)
         self._storing.tick(now)
         self._pass_on(now)

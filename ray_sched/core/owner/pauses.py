@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import HOLD, NeedsArguments, Paused
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.slices import SLICE
 
 
 class Pauses:
@@ -45,6 +46,15 @@ class Pauses:
         if call.inputs or has_place_in_lock:  # these are only in memory
             return False
         return call.state.until - call.changed_at > self.longest_timer_s
+
+    def drop_outdated(self) -> None:
+        """Remove the next timers of calls that no longer wait for them. Their time may be years ahead."""
+        timers = self.timers
+        for _ in range(min(len(timers), SLICE)):
+            _, _, call, state = timers[0]
+            if call.state is state:
+                return
+            heapq.heappop(timers)
 
     def take_due(self, now: float, most: int) -> Iterator[Call]:
         """Look at `most` timers, and yield the calls whose time has come."""

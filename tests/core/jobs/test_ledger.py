@@ -290,6 +290,14 @@ def test_an_input_stays_the_call_that_it_has_joined_when_another_has_the_key(hea
     assert (id_for("a"), id_for("")) == (["a"], ["c"])
 
 
+def test_a_cancelled_job_with_an_input_leaves_no_timer(head: Head) -> None:
+    head.submit("a")
+    head.submit("b", inputs=["a"], delay_s=DAY)
+    assert head.handler.owner.pauses.timers and head.cancel("b")
+    head.later(1)
+    assert not head.handler.owner.pauses.timers
+
+
 def test_the_key_of_a_cancelled_job_is_free(head: Head) -> None:
     head.submit("a", key="k", delay_s=DAY)
     assert head.cancel("k")
