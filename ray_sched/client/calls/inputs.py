@@ -51,11 +51,13 @@ def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | N
             return None
     needs.futures = {name: needs.futures[name] for name in in_group}
     needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
-    aliases = [
-        _alias(name, each) for name, each in in_group.items() if needs.takes_aliases and each.host == host
-    ]
     appended = cb.Arguments(inputs=results).SerializeToString() if results else b""
-    return Found([*in_group], [each for each in aliases if each is not None], appended)
+    return Found([*in_group], _aliases(in_group, host) if needs.takes_aliases else [], appended)
+
+
+def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
+    found = [_alias(name, future) for name, future in futures.items() if future.host == host]
+    return [alias for alias in found if alias is not None]
 
 
 def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: OpenCalls) -> bool:

@@ -12,6 +12,7 @@ from ray_sched.core.calls.states import (
     HOLD,
     IN_QUEUE,
     RELEASE,
+    REMAKE,
     Held,
     NeedsInputs,
     NeedsRules,
@@ -60,11 +61,14 @@ class Admission:
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
         try:
-            self._rules.join(call, self._inputs_of, now)
+            # A call that is made again goes to the front of its lock, where it must not wait for its inputs.
+            if call.latest_event != REMAKE:
+                self._rules.join(call, self._inputs_of, now)
             if not self._has_inputs(call, now):
                 return
             self._inputs.forget(call)
             if call.header.is_ruled:
+                self._rules.join(call, self._inputs_of, now)
                 self._wait_for_rules(call, now)
                 return
         except RaySchedError as error:

@@ -422,6 +422,18 @@ def test_a_dag_does_not_wait_for_an_earlier_input_that_needs_its_lock() -> None:
     assert BLOCKED in group.error("dag") and group.cause("dag") == (RESULT_LOST, "a")
 
 
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_calls_of_one_lock_are_made_again_in_the_order_of_their_inputs(order: str) -> None:
+    group = Pipelines(2)
+    tid = group.make("a", retries=1, lock="l")
+    assert group.make("b", "a", retries=1, lock="l") == tid
+    group.lose(tid)
+    for id in order:
+        group.owner.inputs.locate(id, "", group.now)
+    [first] = group.later(1)
+    assert [run.id for run in (first, *group.finish(first))] == ["a", "b"]
+
+
 def test_a_step_waits_for_an_input_that_is_made_again() -> None:
     group = Pipelines()
     group.make("a", retries=1)
