@@ -101,7 +101,7 @@ class Schedules:
         at = cron.latest(row.next_at, unix_s)
         id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
         before = None if row.last_job == id else ledger.recall_id(row.last_job, now)
-        if before is not None and not before.has_ended:
+        if before is not None and (not before.has_ended or before.is_provisional):
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
         if ledger.recall_id(id, now) is None:
             header = with_release(header_of(row.header), ledger.owner.deployed_options)
