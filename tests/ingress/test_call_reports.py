@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.slices import finish
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import NoResourcesError
 from ray_sched.ingress import call_reports
-from tests.core.group import DIAMOND, RUNNING, Group
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.group import DIAMOND, RUNNING, Group, header
+from tests.core.pipelines import SIZE, Pipelines, ip
 from tests.dags import dag
 
 
@@ -45,6 +48,18 @@ def test_a_trace_has_each_attempt_but_not_the_text_of_an_error() -> None:
     assert "attempt 1 has failed: ValueError" in lines and lines[-2] == "failed: KeyError"
     assert lines[-1] == "call 1 of f is done: it is kept for an answer that a program has not confirmed"
     assert "private" not in "".join(lines)
+
+
+@pytest.mark.parametrize(("key", "place"), [("", "its program"), (GIVEN + "1", "the store")])
+def test_a_trace_says_where_an_ended_call_holds_its_large_arguments(key: str, place: str) -> None:
+    group = Pipelines()
+    given = cb.Arguments(values=[cb.Value(shared="file", blob=cb.BlobRef(key=key))]).SerializeToString()
+    group.finish_large(*group.submit(header(has_files=True, keeps_files=True, retries=1), "1", given=given))
+    group.confirm()
+    assert trace(group, "1")[-1] == (
+        f"call 1 of f is done: its result of {SIZE} bytes is at {ip(0)}; it holds large arguments in "
+        f"{place}, to run again; it is kept for the future of its large result"
+    )
 
 
 def test_a_cancelled_call_names_its_executor_after_a_snapshot() -> None:
