@@ -108,6 +108,8 @@ class Items:
         return is_done or bool(self._unread)
 
     def _count(self) -> int:
+        if self.future.large is not None:  # a generator has no result
+            return 0
         try:
             return parse(cb.Value, self.future.raw(0)).items
         except RaySchedError:

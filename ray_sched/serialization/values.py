@@ -98,6 +98,8 @@ def may_be_large(obj: Any) -> bool:
     size = getattr(obj, "nbytes", None)  # of an array
     if isinstance(size, int):
         return size >= shared_files.LARGE_BYTES
+    if type(obj) in (list, tuple) and _is_plain(obj):
+        return sum([len(item) for item in obj if type(item) in (str, bytes)]) >= shared_files.LARGE_BYTES
     return type(obj) is not CloudburstReference and not _is_plain(obj)
 
 
@@ -136,8 +138,16 @@ def from_value(value: cb.Value) -> Any:
     raise BadMessageError(f"a value has the unknown type {value.type}: send DEFAULT or STRING")
 
 
+def value_in(content: shared_files.Content) -> bytes | None:
+    """Return the serialized `Value` in the file of an HTTP call's result; None if a file has a pickle."""
+    body = content.parts[0]
+    return None if bytes(body[:1]) == pickle.PROTO else bytes(body)  # no `Value` begins like that
+
+
 def from_content(content: shared_files.Content) -> Any:
     """Return the object in a file. Raises BadMessageError, as `from_value` does."""
+    if (value := value_in(content)) is not None:
+        return loads(value)
     try:
         return content.load()
     except Exception as error:

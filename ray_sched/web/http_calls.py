@@ -205,7 +205,10 @@ class HttpCalls:
         keys = Keys.of_group(config.security.curve)
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
-        self._calls = Calls(Contact(self._connection, self._kvs, own_peer()), is_for_server=True)
+        contact = Contact(
+            self._connection, self._kvs, own_peer(), open_ip=config.host if keys is None else ""
+        )
+        self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self.jobs = JobRequests(self._connection, _REQUEST_S)
         """Not for the thread of the event loop: its methods wait."""
@@ -236,7 +239,7 @@ class HttpCalls:
             future = self._send(call, options)
             if not await is_set(end_of(future), timeout_s):
                 raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s")
-            return response_of(await _in_thread(_value_of, future), future.what)
+            return response_of(await _in_thread(self._value_of, future), future.what)
         items = self._calls.new_items()
         future = self._send(call, options, items=items)
         try:
@@ -244,7 +247,10 @@ class HttpCalls:
                 taken = items.take_async()
                 first = await (taken if timeout_s is None else asyncio.wait_for(taken, timeout_s))
             if first is None:
-                value = parse(cb.Value, future.raw(0))
+                if future.large is None:
+                    value = parse(cb.Value, future.raw(0))
+                else:
+                    value = await _in_thread(self._value_of, future)
                 response = response_of(value, future.what)
                 if not value.HasField("items"):
                     return response
@@ -282,7 +288,7 @@ class HttpCalls:
 
         def read(future: Future[Any]) -> cb.Value | None:
             with suppress(KeyMissingError, BadMessageError):
-                return _value_of(future)
+                return self._value_of(future)
             return None
 
         future = await self.find(name)
@@ -313,6 +319,12 @@ class HttpCalls:
         self._calls.close()
         self._connection.close()
         self._kvs.close()
+
+    def _value_of(self, future: Future[Any]) -> cb.Value:
+        """Return the result of a call that has ended. This may read the store, or another machine."""
+        if future.large is None:
+            return parse(cb.Value, future.raw(0))
+        return parse(cb.Value, self._calls.large_results.take_value(future.id, future.large))
 
     def _send(
         self, call: Call, options: Options, *, items: Items | None = None, wants_result: bool = True
@@ -359,11 +371,6 @@ async def _in_thread(function: Callable[..., T], *args: Any) -> T:
         return await asyncio.to_thread(function, *args)
     except RaySchedError as error:
         raise problem_of(error) from None
-
-
-def _value_of(future: Future[Any]) -> cb.Value:
-    """Return the result of a call that has ended. This may read the store."""
-    return parse(cb.Value, future.raw(0))
 
 
 def end_of(future: Future[Any]) -> asyncio.Event:

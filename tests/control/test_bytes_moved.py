@@ -5,9 +5,11 @@ The whole group is in this process, so the kernel's counters of its TCP connecti
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import gc
+import json
 import os
 import socket
 import struct
@@ -25,8 +27,10 @@ import ray_sched
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Reader
 from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.shared_files import Content
 from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.in_flight import large_arguments
+from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
@@ -34,6 +38,7 @@ from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs import store
 from ray_sched.kvs.client import KvsClient
 from ray_sched.serialization.values import dumps
+from ray_sched.web.http_calls import HttpCalls, function_call, state_of
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.control.neighbours import HOST
@@ -81,7 +86,7 @@ class Machine:
         settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
         settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
         settings["kvs.path"] = str(folder / "store.db") if is_durable else ""
-        config = Config(host=HOST).replace(**settings)
+        self.config = config = Config(host=HOST).replace(**settings)
         actors = stack.enter_context(group(config))
         policy, self.ingress = actors[names.POLICY], actors[names.INGRESS]._loop.calls
         executor = ExecutorServer(config, 0)
@@ -102,6 +107,11 @@ class Machine:
         assert self.total(future).result(WAIT_S) == SIZE // 8
         if key:
             eventually(lambda: self.kvs.existing([key]), "the result is stored")
+
+    def blobs(self) -> list[str]:
+        """Return the names of the large results in the machine's folder."""
+        with contextlib.closing(ResultFolder.of(HOST)) as folder:
+            return folder.names()
 
     def given_keys(self) -> list[str]:
         """Return the keys of the large arguments in the store."""
@@ -235,6 +245,87 @@ def test_with_full_folders_results_go_straight_to_the_store(
     assert moved_by(work).to_ingress < OVERHEAD
 
 
+def test_large_bytes_in_a_short_list_move_nothing(machine: Machine) -> None:
+    make, length = (
+        machine.client.function(lambda: [1, bytes(SIZE)]),
+        machine.client.function(lambda a: len(a[1])),
+    )
+    results = []
+    assert moved_by(lambda: results.append(length(make()).result(WAIT_S))).in_all < OVERHEAD
+    assert results == [SIZE]
+
+
+# --- HTTP ---
+
+PNG = b"\x89PNG\r\n\x1a\n"
+
+
+@pytest.fixture
+def web(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpCalls]:
+    """The calls of the Web actor. Nobody may unpickle a large result."""
+
+    class Image:
+        def _repr_png_(self) -> bytes:
+            return PNG + bytes(SIZE)
+
+    machine.client.register(lambda _: ["a" * SIZE], "json")
+    machine.client.register(lambda _: bytes(SIZE), "bytes")
+    machine.client.register(lambda _: Image(), "image")
+    monkeypatch.delattr(Content, "load")
+    with contextlib.closing(HttpCalls(machine.config)) as calls:
+        yield calls
+
+
+def requested(web: HttpCalls, name: str, options: Options = DEFAULTS) -> tuple[str, bytes]:
+    """Return the media type and the body of the answer to a request."""
+
+    async def request() -> Any:
+        with web.receiving():
+            return await web.respond(function_call(name, b"", ""), WAIT_S, "", options, asyncio.Event().wait)
+
+    response = asyncio.run(request())
+    return response.media_type, response.body
+
+
+ANSWERS = {
+    "json": ("application/json", json.dumps(["a" * SIZE]).encode()),
+    "bytes": ("application/octet-stream", bytes(SIZE)),
+    "image": ("image/png", PNG + bytes(SIZE)),
+}
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_the_result_of_an_http_call_moves_nothing(machine: Machine, web: HttpCalls, name: str) -> None:
+    answers = []
+    gc.disable()  # a server that is idle would not collect cycles
+    try:
+        assert moved_by(lambda: answers.append(requested(web, name))).in_all < OVERHEAD
+        assert answers == [ANSWERS[name]]
+        eventually(lambda: not machine.blobs(), "the result is freed")
+    finally:
+        gc.enable()
+
+
+def test_http_calls_with_a_key_share_a_result_past_the_ingress(web: HttpCalls) -> None:
+    answers = []
+    moved = moved_by(lambda: answers.extend(requested(web, "json", Options(key="once")) for _ in range(2)))
+    assert moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert answers == [ANSWERS["json"]] * 2
+
+
+def test_the_result_of_an_http_job_is_read_past_the_ingress(machine: Machine, web: HttpCalls) -> None:
+    async def run() -> None:
+        with web.receiving():
+            id = await web.start(function_call("json", b"", ""))
+            assert state_of(id, await web.result(id))["result"] == ["a" * SIZE]
+        assert (
+            machine.client.submit(lambda texts: len(texts[0]), machine.client.future(id)).result(WAIT_S)
+            == SIZE
+        )
+
+    assert moved_by(lambda: asyncio.run(run())).to_ingress < OVERHEAD
+
+
 # --- arguments ---
 
 durable = pytest.mark.parametrize("machine", [True], ids=["durable"], indirect=True)
@@ -249,6 +340,27 @@ def check_through_store(machine: Machine, work: Callable[[], int]) -> None:
     assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
     assert len(machine.written) == 1
     eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+def test_a_shared_value_goes_through_the_store_once(machine: Machine) -> None:
+    def work() -> None:
+        shared = machine.client.share(VALUES)
+        for _ in range(3):
+            machine.consume(shared)
+
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+
+
+def test_a_large_variable_goes_through_the_store_once(machine: Machine) -> None:
+    def work() -> None:
+        for factor in range(3):
+            total = machine.client.function(lambda factor=factor: factor * int(values.sum()))
+            assert total().result(WAIT_S) == factor * SIZE // 8
+
+    values = np.ones(SIZE // 8)
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
 
 
 def test_an_argument_moves_nothing(machine: Machine) -> None:

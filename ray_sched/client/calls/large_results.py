@@ -31,6 +31,7 @@ from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
+from ray_sched.serialization.values import value_in
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -115,6 +116,16 @@ class LargeResults:
             self._connection.call_later(CHECK_S, self._check)
 
     # --- reading ---
+
+    def take_value(self, id: str, result: LargeResult) -> bytes:
+        """Return the serialized `Value` of an HTTP call, and let the scheduler remove it. This never
+        unpickles: for a pickle it returns an empty `Value`. Raises RaySchedError."""
+        try:
+            found = result.read()
+        finally:  # an idle server would not collect the future
+            self.held.pop(id, None)
+            self.release(id)
+        return found if isinstance(found, bytes) else value_in(found) or b""
 
     def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""

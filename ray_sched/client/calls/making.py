@@ -24,7 +24,7 @@ from ray_sched.client.in_flight.leaving import Leaving
 from ray_sched.client.in_flight.sending import Sender
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers import in_program
-from ray_sched.client.peers.peer import Feature, Peer
+from ray_sched.client.peers.peer import FAR_STAY_BYTES, Feature, Peer
 from ray_sched.client.request_builders import (
     Continuation,
     build_arguments,
@@ -179,7 +179,10 @@ class CallMaker:
         future = self._future(what, "", options, f"{owner}-" if owner else "")
         header = self._headers.of(message.name, is_dag, options, "normal", b"")
         call = OpenCall(future, header, b"", timeout_s, None)
-        call.change_header(as_json=message.as_json, traceparent=message.traceparent)
+        # The result is always read, so a file pays only from the size for other machines.
+        call.change_header(
+            as_json=message.as_json, traceparent=message.traceparent, stay_bytes=FAR_STAY_BYTES
+        )
         call.waits_for_room, call.wants_result = False, wants_result
         given = message if isinstance(message, cb.DagCall) else message.arguments
         return self._start(call, given, options, items, has_span=bool(message.traceparent))

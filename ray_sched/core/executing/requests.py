@@ -53,7 +53,7 @@ class RunHeader(Header):
     def _stay_bytes(self) -> int:
         if self.has_next:  # what a causal step has read goes along with its result
             return 0 if self.is_causal else self.fields.step.stay_bytes
-        if self.as_json or self.is_continued or self.to.address:  # their readers need the bytes in a message
+        if self.is_continued or self.to.address:  # their readers need the bytes in a message
             return 0
         if self.is_stored:
             return self.fields.step.stay_bytes if self.is_step else SENT_WHOLE_BYTES

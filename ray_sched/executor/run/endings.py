@@ -146,9 +146,10 @@ class Endings:
         wants_copy = is_long and request.items is None
         if (value := dumps_small(result, header.as_json)) is None:
             with self._unlocked:
-                value = within_limit(self._serialized(request, result))
-        if answer_forms.is_blob(value):
-            return self._with_large_copy(request, result, value, wants_copy)
+                value, blob = self._serialized(request, result)
+            if blob:
+                return self._with_large_copy(request, result, value, blob, wants_copy)
+            within_limit(value)
         if header.is_for_caller:
             if not wants_copy or len(value) > MAX_KEPT_BYTES:
                 return value
@@ -161,26 +162,29 @@ class Endings:
         within_limit(value, len(stored))
         return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
 
-    def _serialized(self, request: RunRequest, result: Any) -> bytes:
-        """Return a `Value`. That of a large result only names a blob."""
+    def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, bytes | None]:
+        """Return a `Value`, and the answer that names a blob if the result is large. Then the `Value` is
+        empty, unless it is JSON."""
         header = request.header
         if header.as_json:
-            return to_json_value(result).SerializeToString()
+            value = to_json_value(result).SerializeToString()
+            return value, self._blob_of_parts(request, [memoryview(value)])
         by_name = header.is_for_caller and is_private(request.function)
-        return self._blob_if_large(request, result, by_name) or pickled(
-            partial(dumps, by_name=by_name), result
-        )
+        if blob := self._blob_if_large(request, result, by_name):
+            return b"", blob
+        return pickled(partial(dumps, by_name=by_name), result), None
 
     def _blob_if_large(self, request: RunRequest, result: Any, by_name: bool) -> bytes | None:
-        stay_bytes = request.header.stay_bytes
-        if not stay_bytes or isinstance(request, OriginalRequest) or not may_be_large(result):
+        if not request.header.stay_bytes or not may_be_large(result):
             return None
-        parts = pickled(partial(shared_files.parts_of, by_name=by_name), result)
-        is_large = shared_files.size_of(parts) >= stay_bytes
+        return self._blob_of_parts(request, pickled(partial(shared_files.parts_of, by_name=by_name), result))
+
+    def _blob_of_parts(self, request: RunRequest, parts: Sequence[memoryview]) -> bytes | None:
+        is_large = 0 < request.header.stay_bytes <= shared_files.size_of(parts)
         return self._blob(request, _blob_name(request), parts) if is_large else None
 
     def _with_large_copy(
-        self, request: RunRequest, result: Any, answer: bytes, wants_copy: bool
+        self, request: RunRequest, result: Any, value: bytes, answer: bytes, wants_copy: bool
     ) -> pb.Outcome:
         """Return the outcome for a blob. If the store needs the result, a second blob has it in the form that
         all programs can read."""
@@ -188,7 +192,7 @@ class Endings:
         if request.header.is_for_caller and not (wants_copy and may_be_copied):
             return pb.Outcome(value=answer)
         with self._unlocked:
-            value = pickled(dumps, result)
+            value = value or pickled(dumps, result)
         lattice = self._lattice(request, result, value)
         content = within_limit(value if lattice is None else lattice.serialize())
         with self._unlocked:
