@@ -82,6 +82,13 @@ class SchedulerConfig:
         1_000_000, "Calls that may wait for executors. Further calls are refused.", minimum=0
     )
     max_waiting_bytes: int = setting(2**30, "Total size of the calls that may wait for executors.", minimum=0)
+    unread_bytes: int = setting(
+        2**25,
+        "Calls that make [large results](pipelines.md#memory) wait while so many bytes of earlier ones wait "
+        "for a slower step.",
+        minimum=0,
+        kind="size",
+    )
     max_message_bytes: int = setting(
         sizes.MAX_MESSAGE_BYTES,
         "Size of the largest call, function or DAG. One that is up to twice as large is refused with a "

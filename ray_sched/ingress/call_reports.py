@@ -29,6 +29,7 @@ from ray_sched.core.calls.states import (
     Transition,
 )
 from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.owner.pacing import Unread
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import NamedLimit, describe
 from ray_sched.core.slices import Work, in_slices
@@ -219,9 +220,18 @@ def _waits_for(owner: CallOwner, call: Call, now: float) -> str:
     if not isinstance(call.state, NeedsInputs):
         return ""
     open = [each for each in owner.inputs.of.get(call, ()) if not each.is_over]
+    if not open and (backlog := owner.pacing.backlog_for(call)) is not None:
+        return _waits_for_memory(backlog)
     named = ", ".join(f"{each.id} of {title(each.header.name)}" for each in open[:MAX_INPUTS_SHOWN])
     more = f" and {len(open) - MAX_INPUTS_SHOWN} more" * (len(open) > MAX_INPUTS_SHOWN)
     return f"the result of call {named}{more}" if open else "a large input that is copied to the store"
+
+
+def _waits_for_memory(backlog: Unread) -> str:
+    return (
+        f"memory: {backlog.results} large results with {backlog.size / 1e6:.1f} MB are unread behind call "
+        f"{_whole_id(backlog.reader)} of {title(backlog.reader.header.name)} (scheduler.unread_bytes)"
+    )
 
 
 def _begins(call: Call) -> Iterator[float]:

@@ -25,11 +25,12 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -42,6 +43,7 @@ COPY: Final = ".copy"
 STORED_S: Final = 30 * 86_400
 """The store removes a blob after this time, if the Ingress has failed to."""
 MAX_ORIGINS: Final = 3
+MAX_MAKERS: Final = 10_000
 AWAY_S: Final = 5.0
 """A machine counts as gone after this time without executors. Its only one may be restarting."""
 REPEAT_S: Final = 2.0
@@ -168,6 +170,8 @@ class Blobs:
         self._to_remove = defaultdict[str, list[str]](list)
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
+        self._makers: set[str] = set()
+        """The functions that have made blobs since there were none, whatever their code was."""
 
     # --- the life of a blob ---
 
@@ -176,6 +180,9 @@ class Blobs:
         self.remove(call)
         ref = answer_forms.blob_in(call.answer)
         blob = self.of[call] = self._by_name[ref.name] = Blob(call, ref)
+        if len(self._makers) >= MAX_MAKERS:
+            self._makers.clear()
+        self._makers.add(call.header.name.partition(GENERATED_MARK)[0])
         for ip in ref.machines:
             self.copy_to(blob, ip, now)
             if self.machines[ip].sessions and not self.machines[ip].stays:
@@ -184,12 +191,18 @@ class Blobs:
             self._made_from[call] = inputs
             self._made_into.update(inputs)
 
+    def has_made_one(self, header: Header) -> bool:
+        """Return whether a call with this function or DAG has had a large result lately."""
+        return bool(self._makers) and header.name.partition(GENERATED_MARK)[0] in self._makers
+
     def copy_to(self, blob: Blob, ip: str, now: float) -> None:
         blob.machines[ip] = self._machine(ip, now).blobs[blob] = None
 
     def remove(self, call: Call) -> None:
         if (blob := self.of.pop(call, None)) is not None:
             self._remove(blob)
+            if not self.of:
+                self._makers.clear()
         if call in self.copies:
             self._end_write(self.copies[call], "its result was removed")
 

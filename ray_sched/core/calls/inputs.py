@@ -73,7 +73,7 @@ class Inputs:
 
     @property
     def is_used(self) -> bool:
-        return bool(self.of or self._waiters)
+        return bool(self.of or self._waiters or self.waiting)
 
     @property
     def is_due(self) -> bool:
@@ -207,6 +207,14 @@ class Inputs:
         self._wait(call, [blob] if blob and is_keeping else [], now)
         self.due += [call] * (not is_keeping)
         return None
+
+    def hold(self, call: Call, now: float) -> None:
+        """Let a call that is in no queue wait here, until it is put into `due`."""
+        self._wait(call, [], now)
+
+    def waiters_of(self, call: Call) -> Sequence[Call]:
+        """Return the calls that wait for an open call's result. Some may have ended meanwhile."""
+        return self._waiters.get(call, ())
 
     def _wait(self, call: Call, awaited: Sequence[Call | Blob], now: float) -> None:
         if not isinstance(call.state, NeedsInputs):

@@ -25,6 +25,7 @@ from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch import Dispatcher
 from ray_sched.core.owner.mode import STORE_PAUSE_S, GroupMode
+from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE
@@ -41,6 +42,7 @@ class Admission:
         table: CallTable,
         pauses: Pauses,
         inputs: Inputs,
+        pacing: Pacing,
         rules: Rules,
         dag_runs: DagRuns,
         dispatcher: Dispatcher,
@@ -52,6 +54,7 @@ class Admission:
         self._table = table
         self._pauses = pauses
         self._inputs = inputs
+        self._pacing = pacing
         self._rules = rules
         self._dag_runs = dag_runs
         self._dispatcher = dispatcher
@@ -67,6 +70,7 @@ class Admission:
             if not self._has_inputs(call, now):
                 return
             self._inputs.forget(call)
+            self._pacing.on_ready(call)
             if call.header.is_ruled:
                 self._rules.join(call, self._inputs_of, now)
                 self._wait_for_rules(call, now)
@@ -139,10 +143,14 @@ class Admission:
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        return -math.inf if self._inputs.is_due else min(self._pauses.due_at, self._rules.due_at)
+        if self._inputs.is_due or (self._pacing.lines and self._pacing.is_due):
+            return -math.inf
+        return min(self._pauses.due_at, self._rules.due_at)
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
+        if self._pacing.lines:
+            self._pacing.release_due(now)
         for call in self._inputs.take_due(SLICE):
             if isinstance(call.state, NeedsInputs):
                 self.admit(call, now)

@@ -27,6 +27,7 @@ from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.notices import Notices, ToPause, Unsendable
+from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
@@ -72,6 +73,7 @@ class Dispatcher:
         sessions: Sessions,
         handed_over: HandedOverCalls,
         inputs: Inputs,
+        pacing: Pacing,
         rules: Rules,
         dag_runs: DagRuns,
         notices: Notices,
@@ -97,6 +99,7 @@ class Dispatcher:
         self._executors = executors
         self._sessions = sessions
         self._inputs = inputs
+        self._pacing = pacing
         self._near_data = NearData(self.waiting, executors, inputs.bytes_by_machine)
         self._effects = effects
         self._policy = policy
@@ -373,6 +376,9 @@ class Dispatcher:
     def _send(self, queue: CallQueue, call: Call, executor: Executor | None, now: float) -> bool:
         """Send a call, and those behind it that fit. Returns False if the policy refuses all executors."""
         header, executors, kind = call.header, self._executors, queue.kind
+        is_producer = bool(call.holders) and self._pacing.is_producer(call)
+        if is_producer and self._pacing.hold(call, self.waiting, now):
+            return True
         functions: tuple[str, ...] = (header.name,)
         if header.is_dag:
             plan = self._plan(header.name)
@@ -396,7 +402,9 @@ class Dispatcher:
         if not executor.reports:
             self._hand_over_call(queue, call, executor, now)
             return True
-        is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
+        is_alone = (
+            is_producer or request.references or (call.inputs and queue not in self.waiting.lanes[kind])
+        )
         most = 1 if is_alone else self._choice.share_of(executor, run_us, self.waiting.count)
         calls = self.waiting.take(queue, call, most)
         self._send_runs(calls, functions, executor, now)

@@ -30,6 +30,7 @@ from ray_sched.core.owner.dispatch import Dispatcher
 from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
+from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.owner.release_options import with_release
 from ray_sched.core.owner.reports import RunReports
@@ -82,12 +83,13 @@ class CallOwner:
         self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
         self.given = given = GivenValues(table, results.callers, effects)
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
+        self.pacing = pacing = Pacing(config, executors, sessions, blobs, inputs)
         self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
         self.pauses = pauses = Pauses(table, shelved_s)
         self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
         self.dispatcher = dispatcher = Dispatcher(
-            config, table, executors, sessions, handed_over, inputs, rules, dag_runs, notices, effects,
-            policy, rng,
+            config, table, executors, sessions, handed_over, inputs, pacing, rules, dag_runs, notices,
+            effects, policy, rng,
         )  # fmt: skip
         plans, waiting = dispatcher.plans, dispatcher.waiting
         self.attempts = attempts = Attempts(
@@ -97,7 +99,7 @@ class CallOwner:
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts
         )
         self._admission = admission = Admission(
-            config, mode, table, pauses, inputs, rules, dag_runs, dispatcher, attempts, cancellations
+            config, mode, table, pauses, inputs, pacing, rules, dag_runs, dispatcher, attempts, cancellations
         )
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
         self._accepting = Accepting(
@@ -265,6 +267,7 @@ class CallOwner:
             self._pass_on(now)
         self.pauses.drop_outdated()
         self.results.expire(now)
+        self.pacing.tick(now)
         self._storing.tick(now)
         self._pass_on(now)
 
