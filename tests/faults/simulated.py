@@ -42,7 +42,7 @@ from tests.faults.simulated_executors import Executor, OriginalExecutor
 from tests.faults.simulated_ingress import Ingress
 from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
-from tests.faults.simulated_pipelines import LATE_CALL_S, STAND_INS, Pipelines
+from tests.faults.simulated_pipelines import FOLD_PARTS, LATE_CALL_S, SMALL_BACKLOG, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
 from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
 
@@ -55,6 +55,7 @@ _SETTINGS: Final = {
     "scheduler.executor_timeout_s": 3.0,
     "scheduler.silent_call_timeout_s": 15.0,
     "scheduler.failed_job_ttl_s": KEPT_S,
+    "scheduler.unread_bytes": 0,
 }
 CONFIG: Final = Config().replace(**_SETTINGS)
 SMALL_QUEUE: Final = CONFIG.replace(**{"scheduler.max_waiting_calls": 2})
@@ -132,6 +133,8 @@ class Simulation:
         world, rng = self.world, self.rng
         if self.features.has_clock_steps:
             self._last_planned = max(self._last_planned, world.clocks.plan_steps(FAULTY_S))
+        if self.features.has_fold and self.pipelines is not None:
+            self._plan_fold(self.pipelines)
         while len(world.works) < CALLS:
             self._plan_calls()
         if self.pipelines is not None:
@@ -164,6 +167,7 @@ class Simulation:
                 (handler, "load_policy", lambda settings: POLICY),
                 (earlier_files, "take_over", lambda files, owner, now: None),
                 *(STAND_INS if self.pipelines else ()),
+                *SMALL_BACKLOG,
                 *(SHORTER if any(self.features) else ()),
                 *([(attempts, "FIRST_PAUSE_S", 2.0)] if self.features.has_delays else ()),
                 *([(job_handler, "DiskThread", self.world.jobs.disk.new_thread)] if self.world.jobs else ()),
@@ -205,6 +209,14 @@ class Simulation:
                 scope = pb.Cancellation.STREAM if work.is_stream else rng.choice(scopes)
                 program.after(at_s + rng.choice([0.0, 0.01, 0.3]), program.cancel, work, scope)
 
+    def _plan_fold(self, pipelines: Pipelines) -> None:
+        parts, steps = ([self._new_work(False, name="f") for _ in range(FOLD_PARTS)] for _ in range(2))
+        pipelines.plan_fold(self.programs[0], parts, steps, self.rng.random())
+        for work in self.rng.sample(parts + steps, self.rng.choice([0, 0, 1])):
+            self.programs[0].after(
+                1 + self.rng.random(), self.programs[0].cancel, work, pb.Cancellation.WAITING
+            )
+
     def _plan_same_key(self, work: Work, program: Program, other: Program, at_s: float) -> None:
         program.after(again_s := self._later(at_s), program.call, work)
         if self.pipelines is not None:
@@ -222,14 +234,14 @@ class Simulation:
     def _later(self, at_s: float) -> float:
         return at_s + self.rng.choice([0.001, 0.3, FAULTY_S]) * self.rng.random()
 
-    def _new_work(self, is_original: bool, like: Work | None = None) -> Work:
+    def _new_work(self, is_original: bool, like: Work | None = None, name: str = "") -> Work:
         rng, token = self.rng, self.world.next_token
         features = self.features
 
         def sometimes(share: float) -> bool:
             return rng.random() < share and not is_original
 
-        name = rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
+        name = name or rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
         if features.has_batches and sometimes(0.5):
             name = BATCHED
         elif (features.has_many_streams or features.has_nested_calls) and sometimes(0.5):

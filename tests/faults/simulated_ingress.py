@@ -127,6 +127,8 @@ class Ingress(Process):
         if handler.executors.is_restored:
             unheld = table.without_holders(handler.owner)
             require(not unheld, "a call without holders is gone", unheld)
+        if handler.owner.pacing.lines:
+            self.world.seen["a producer waits for memory"] += 1
         if (due_at := max(handler.due_at(), now + 1e-6)) < self._wakes_at:
             self._wakes_at = due_at
             self.after(due_at - now, self._wake)

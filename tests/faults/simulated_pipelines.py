@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
@@ -9,6 +10,7 @@ from ray_sched.client.calls import inputs, large_results
 from ray_sched.core.calls import results
 from ray_sched.core.calls.blobs import BLOBS
 from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.owner import pacing
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress
@@ -36,6 +38,14 @@ STAND_INS: Final = (
     (inputs, "_later", lambda function, in_thread: function()),
 )
 """Without files and threads, and with shorter times."""
+FOLD_PARTS: Final = 10
+SMALL_BACKLOG: Final = (
+    (pacing, "RESULTS_PER_EXECUTOR", 0),
+    (pacing, "SPARE_RESULTS", 1),
+    (pacing, "PATIENCE_S", math.inf),
+    (pacing, "UNBLOCKED_S", math.inf),
+)
+"""One unread result makes producers wait, and no time-out hides that they wait for ever."""
 
 
 class Pipelines:
@@ -58,6 +68,17 @@ class Pipelines:
             at_s = max(at_s, LATE_CALL_S * rng.uniform(0.2, 1.2)) if rng.random() < 0.4 else at_s
         earlier[work] = at_s
         return at_s
+
+    def plan_fold(self, program: Program, parts: list[Work], steps: list[Work], at_s: float) -> None:
+        """Let each slow step read a quick, large part. Most also need the step before."""
+        rng = self._world.rng
+        for index, (part, step) in enumerate(zip(parts, steps, strict=True)):
+            part.is_large, part.run_s, step.run_s = True, 0.2, 1.0
+            step.inputs = [part, *steps[:index][-1:]] if rng.random() < 0.9 else [part]
+        for work in (*parts, *steps):
+            work.is_stream = False
+            self._planned[program][work] = at_s = at_s + 1e-6
+            program.after(at_s, program.call, work)
 
     def plan_again(self, work: Work, program: Program, at_s: float) -> None:
         """A program makes a further call with a key. It keeps the futures of the inputs until then."""

@@ -129,11 +129,12 @@ def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
 
 
 def waits_behind_arguments(owner: CallOwner, now: float) -> bool:
-    """Return whether a call needs the result of one that still has time to get its arguments."""
+    """Return whether a call needs the result or the lock of one that still has time to get its arguments."""
     calls = owner.table.calls
     held = (call for call in calls.values() if isinstance(call.state, Held))
-    inputs = (calls[id] for call in held for id in call.inputs if id in calls)
-    return any(isinstance(each.state, NeedsArguments) and now < each.state.until for each in inputs)
+    needed = [calls[id] for call in held for id in call.inputs if id in calls]
+    needed += [each for lock in owner.rules.locks.values() if len(lock.calls) > 1 for each in lock.calls]
+    return any(isinstance(each.state, NeedsArguments) and now < each.state.until for each in needed)
 
 
 def without_holders(owner: CallOwner) -> list[str]:
@@ -168,6 +169,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "waiting callers": results._watchers or results._unwritten,
         "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
         "large results": _filled(owner.blobs) + _filled(results.futures),
+        "producers": _filled(owner.pacing),
         "large arguments": owner.given.of or owner.table.with_files,
         "streams": results.callers._streams or results.callers._bytes or owner.table.unread,
         "jobs": _filled(handler.jobs.ledger) + _filled(handler.jobs.ledger._inputs),

@@ -72,10 +72,12 @@ class Features(NamedTuple):
     has_nested_calls: bool = False
     has_batches: bool = False
     has_many_streams: bool = False
+    has_fold: bool = False
+    """Slow steps that read quick parts, for which producers wait. It needs a seed with pipelines."""
 
     @classmethod
     def of(cls, seed: int) -> Features:
-        """Every other eight seeds have none."""
+        """Every other eight seeds have none. Folds have a test of their own."""
         rng = random.Random(f"features {seed}")
         shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3
         return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])

@@ -26,6 +26,7 @@ from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
 from ray_sched.core.owner import attempts
 from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.rules import NamedLimit
@@ -103,6 +104,14 @@ def test_the_guarantees_hold() -> None:
     for seed in range(SEED, SEED + SEEDS):
         seen += simulate(seed).world.seen
     assert SEEDS < USUAL_SEEDS or [what for what in RARE if not seen[what]] == []
+
+
+def test_the_guarantees_hold_while_producers_wait() -> None:
+    seen: Counter[str] = Counter()
+    for seed in [each for each in range(SEED, SEED + SEEDS // 2) if each % 4 < 2]:
+        features = Features.of(seed)._replace(has_fold=True, is_durable=False)  # jobs never wait for memory
+        seen += simulate(seed, features=features).world.seen
+    assert SEEDS < USUAL_SEEDS or seen["a producer waits for memory"]
 
 
 @pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
@@ -224,6 +233,14 @@ BUGS = {
         "()",
         "every accepted call ends",
         Features(has_nested_calls=True),
+    ),
+    "producers wait for a reader that has ended": Bug(
+        Pacing,
+        "_may_move",
+        "not self._runs(line.backlog.reader)",
+        "False",
+        "every accepted call ends",
+        Features(has_fold=True),
     ),
     "a batch is too large": Bug(
         FunctionQueues,

@@ -304,6 +304,8 @@ def test_producers_wait_again_after_a_restart(from_snapshot: bool) -> None:
     fold(group)
     group.run(until=lambda: "step 9" in ids(group.runs))
     group.restart(from_snapshot=from_snapshot)
+    group.confirm()
+    group.release(*[call.id for call in group.owner.blobs.of])  # the journal has no futures
     group.run()
     assert group.peak <= FEW
     group.check_done()
