@@ -354,11 +354,22 @@ class Rules:
                 limit.waiting.pop(call, None)
         if isinstance(state, Sent) and lock is not None:
             lock.executor = state.executor
-        if isinstance(state, Queued) or _has_begun(call) or call in self._lingering:
+        if isinstance(state, Queued):  # its executor may have returned it
+            self._deepen_holders([call], self._deepest_behind(call))
+            return
+        if _has_begun(call) or call in self._lingering:
             return
         self._let_go(call, now)
         if lock is not None and call in lock.calls and not (isinstance(state, Held) or _may_run_again(call)):
             self._leave(call, lock)
+
+    def _deepest_behind(self, call: Call) -> int:
+        """Return the depth of the deepest call that waits for a call's lock or limit."""
+        lock, limit = self.locks.get(call.header.lock), self.limits.get(call.header.limit)
+        depths = [0, *(lock.depths or ())] if lock is not None else [0]
+        if limit is not None and limit.waiting and limit.first() is not None:
+            depths.append(-limit.order[0][0])
+        return max(depths)
 
     def _let_go(self, call: Call, now: float) -> None:
         header = call.header

@@ -189,6 +189,16 @@ def test_a_call_for_which_a_nested_one_waits_runs_beside_waiting_functions(rule)
     assert (run.id, run.header.depth) == ("outside", 1)
 
 
+@pytest.mark.parametrize("rule", [{"lock": "x"}, {"limit": "api"}])
+def test_so_does_a_call_that_was_at_an_executor_when_the_nested_one_came(rule):
+    group = limited(1, concurrency=1)
+    (run,) = group.call(id="outside", **rule)
+    assert not group.call(id="nested", depth=1, **rule)
+    group.nodes[0].outcomes.end(run, pb.Outcome(kind=pb.Outcome.RETURNED))
+    (run,) = group.report(0, least_depth=1, open=0)
+    assert (run.id, run.header.depth) == ("outside", 1)
+
+
 def test_a_call_fails_at_once_if_its_input_would_come_after_it():
     group = Group(1)
     group.call(id="tomorrow", lock="x", detached=True, delay_s=86_400)
