@@ -4,15 +4,19 @@ A value is in the key-value store. It is removed when its `Shared` object is gon
 were made while it existed. The Ingress removes the values of programs that have died. All others expire after
 a day, unless their program renews them. The client leaves a value to the scheduler if a job or a schedule was
 made while it existed.
+
+All clients of a process count, because any of them can send a value. `@ray_sched.function` has its own.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from ray_sched.blobs.shared_files import digest
 from ray_sched.client.calls.job_calls import JobNeeds
@@ -76,6 +80,8 @@ class SharedValues:
         self._numbers = itertools.count()
         self._since: dict[str, int] = {}
         """By key: calls with this `Future.number` or a lower one were made before the value existed."""
+        self._pid = os.getpid()
+        _of_clients[id(self)] = self
 
     def add(self, value: bytes) -> Shared[Any]:
         """Upload a serialized `Value`. Raises KvsError."""
@@ -83,7 +89,8 @@ class SharedValues:
         key = f"{SHARED_VALUES}{self._program}/{number}/{digest(value)}"
         self._kvs.put_expiring(key, value, EXPIRES_S)
         self._since[key] = next(Future.numbers)
-        self._needs.add(key)
+        for each in _in_process():
+            each._needs.add(key)
         shared: Shared[Any] = Shared(key)
         when_unused(shared, lambda: self._remove_after(key, self._users(key)))
         if not number:
@@ -92,26 +99,44 @@ class SharedValues:
         return shared
 
     def keys(self) -> list[str]:
-        return [*self._since]
+        """Return the keys of the values that this process can send. A fork has those of its parent, too."""
+        return [key for each in _all() for key in [*each._since]]
 
     def close(self) -> None:
         """Remove the values that no call can use."""
         with contextlib.suppress(RaySchedError):
             for key, since in self._since.copy().items():
-                if since > self._needs.last_job and not self._users(key):
+                if since > _last_job() and not self._users(key):
                     self._kvs.remove(key)
         self._since.clear()
 
     def _users(self, key: str) -> list[Future[Any]]:
-        return [future for future in self._unfinished() if future.number > self._since.get(key, 0)]
+        since = self._since.get(key, 0)
+        return [future for each in _in_process() for future in each._unfinished() if future.number > since]
 
     def _remove_after(self, key: str, users: list[Future[Any]]) -> None:
         if left := [future for future in users if not future.has_ended()]:
             self._connection.call_later(CHECK_S, partial(self._remove_after, key, left))
-        elif self._since.pop(key, -1) > self._needs.last_job:
+        elif self._since.pop(key, -1) > _last_job():
             self._kvs.remove_future(key)
 
     def _renew(self) -> None:
         self._connection.call_later(RENEW_S, self._renew)
         for key in [*self._since]:
             self._kvs.put_future(key, LWW(1, b""), EXPIRES_S)  # it is older than the value, which stays
+
+
+_of_clients: Final[WeakValueDictionary[int, SharedValues]] = WeakValueDictionary()
+
+
+def _all() -> list[SharedValues]:
+    return [each for reference in _of_clients.valuerefs() if (each := reference()) is not None]
+
+
+def _in_process() -> list[SharedValues]:
+    return [each for each in _all() if each._pid == os.getpid()]
+
+
+def _last_job() -> int:
+    """As `JobNeeds.last_job`, for all clients."""
+    return max((each._needs.last_job for each in _in_process()), default=-1)

@@ -179,6 +179,27 @@ def test_a_schedule_outlives_its_program_with_all_that_it_needs(program: Program
         assert client.future(later()[-1]).result(WAIT_S) == "shared!"
 
 
+SHARING = """
+import sys, ray_sched
+
+@ray_sched.function
+def size(value):
+    return len(value)
+
+client = ray_sched.connect()
+shared = client.share(bytes(100))
+print(size.options(delay_s=3600).enqueue(shared).id, shared.key)
+"""
+
+
+def test_a_job_keeps_what_another_client_of_its_program_has_shared(program: Program, group: str) -> None:
+    program.write({"main.py": SHARING})
+    id, key = program.run().split()
+    with closing(ray_sched.connect(group)) as client:
+        assert client.get(key) == bytes(100)
+        client.cancel(id)
+
+
 NESTING = """
 import ray_sched
 
