@@ -286,21 +286,21 @@ class JobHandler:
     def on_retry(self, body: bytes, peer: Peer, now: float) -> None:
         ids, ledger, retried = [*dict.fromkeys(parse(pb.Retry, body).ids)], self.ledger, pb.Retried()
 
-        def failed_ones(now: float) -> list[str]:
-            for id in ids:
-                if id not in retried.refused and (reason := ledger.why_not_again(id, now)):
-                    retried.refused[id] = reason
-            return [id for id in ids if id not in retried.refused]
+        def may_run_again(now: float, id: str) -> bool:
+            if id not in retried.refused and (reason := ledger.why_not_again(id, now)):
+                retried.refused[id] = reason
+            return id not in retried.refused
 
         def remove_errors(error: RaySchedError | None, now: float) -> None:
             if error is not None:
                 raise error
-            keys = [header_of(row.header).key_of(row.id) for row in self.file.by_ids(failed_ones(now))]
+            failed = self.file.by_ids([id for id in ids if may_run_again(now, id)])
+            keys = [header_of(row.header).key_of(row.id) for row in failed]
             self._outside.remove_results(keys, self._refusing(peer, run_again))
 
         def run_again(now: float) -> None:
-            retried.ids.extend(failed_ones(now))  # another request may have been faster
-            for id in retried.ids:
+            for id in filter(partial(may_run_again, now), ids):  # a job before it may have taken its key
+                retried.ids.append(id)
                 ledger.run_again(id, now)
             self.reply_after_commit(peer, retried.SerializeToString())
 

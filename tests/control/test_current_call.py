@@ -99,8 +99,16 @@ def test_other_programs_see_how_far_a_job_is(client: Client, tmp_path: Path) -> 
 def test_a_failed_job_keeps_the_start_of_its_arguments(client: Client) -> None:
     job = client.function(third_attempt).options(retries=1).enqueue(17, "x" * 100)
     assert isinstance(job.exception(WAIT_S), ConnectionError)
-    [failed] = client.jobs(state="failed")
+    [failed] = [each for each in client.jobs(state="failed") if each.id == job.id]
     assert (failed.arguments, failed.error) == (f"17, '{'x' * 40}'...", "ConnectionError: attempt 2")
+
+
+def test_a_job_whose_input_has_failed_has_no_attempt_and_not_its_arguments(client: Client) -> None:
+    failing = client.function(third_attempt).enqueue("of the input")
+    job = client.function(len).enqueue(failing)
+    assert isinstance(job.exception(WAIT_S), ConnectionError)
+    [failed] = client.jobs(function="builtins.len")
+    assert (failed.state, failed.attempts, failed.arguments) == ("failed", 0, None)
 
 
 def test_a_function_that_reports_can_be_tested_without_a_group(tmp_path: Path) -> None:

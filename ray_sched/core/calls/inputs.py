@@ -308,5 +308,7 @@ def _error(id: str, name: str, answer: bytes, text: str) -> InputError:
     value = parse(cb.Value, answer if answer_forms.is_result(answer) else failure(text))
     if value.error.input_id:
         return InputError(text, answer)
+    value.error.ClearField("arguments")  # these two are about the job that has failed first
+    value.error.ClearField("prints")
     value.error.input_id, value.error.input_name, value.error.is_final = id, name, True
     return InputError(f"its input {id} has failed: {text}", value.SerializeToString(deterministic=True))

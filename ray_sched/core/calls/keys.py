@@ -46,7 +46,7 @@ class CallKeys:
         Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys,
         UnknownInputError if the caller has to send the call in another form: see `client/calls/keyed.py`.
         """
-        call = self._holder(header)
+        call = self.holder_of_key(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
             raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
         if call is not None:
@@ -55,7 +55,7 @@ class CallKeys:
 
     def shared_with(self, header: Header) -> Call | None:
         """Return the call that has a header's key, unless it is known to have had other arguments."""
-        call = self._holder(header)
+        call = self.holder_of_key(header)
         return None if call is None or _have_other_arguments(call.header, header) else call
 
     def add(self, call: Call, now: float) -> None:
@@ -75,18 +75,19 @@ class CallKeys:
         self._calls[identity(call.header)] = self.latest[call.header.key] = call
         call.add_holder(Holder.KEY)
 
-    def _holder(self, header: Header) -> Call | None:
+    def holder_of_key(self, header: Header) -> Call | None:
+        """Return the call that has a header's key, whatever its arguments."""
         call = self._calls.get(identity(header))
         return None if call is None or _is_freed_by_start(call) else call
 
     def has(self, call: Call) -> bool:
-        return self._holder(call.header) is call
+        return self.holder_of_key(call.header) is call
 
     def is_taken(self, header: Header) -> bool:
-        return self._holder(header) is not None
+        return self.holder_of_key(header) is not None
 
     def on_ended(self, call: Call) -> None:
-        if _has_failed_with_input(call) or _is_freed_by_start(call):
+        if has_failed_with_input(call) or _is_freed_by_start(call):
             self.remove(call, call.changed_at)
         elif self.has(call):
             until = call.changed_at + min(ttl_s(call.header), REMEMBERED_S)
@@ -164,7 +165,7 @@ def _compare(holder: Call, new: Header) -> None:
     )
 
 
-def _has_failed_with_input(call: Call) -> bool:
+def has_failed_with_input(call: Call) -> bool:
     if not call.inputs or call.has_succeeded or not answer_forms.is_result(call.result.answer):
         return False
     return bool(parse(cb.Value, call.result.answer).error.input_id)

@@ -499,10 +499,20 @@ class Ledger:
             state = rows[0].state
         else:
             return "no such job is listed"
-        return "" if state == states.FAILED else f"it is {state}, and only a failed job can be run again"
+        if state != states.FAILED:
+            return f"it is {state}, and only a failed job can be run again"
+        other = self._holder_of_key(rows[0], now)
+        if other is not None and (other.has_succeeded or not other.has_ended):
+            return f"call {other.id} has its key now, and does its work"
+        return ""
+
+    def _holder_of_key(self, row: Row, now: float) -> Call | None:
+        header = header_of(row.header)
+        self.prepare(header, [], now)
+        return self._keys.holder_of_key(header) if header.key else None
 
     def run_again(self, id: str, now: float) -> None:
-        """Accept a failed job anew, with its id. It takes its key back, unless another call has that."""
+        """Accept a failed job anew, with its id. It takes its key back, also from another failed call."""
         [row], owner = self.rows.by_ids([id]), self.owner
         if (before := self._table.calls.get(id)) is not None:
             self._forget(before, now)
@@ -511,9 +521,10 @@ class Ledger:
         for name in ("caller", "reply_to", "prints", "repetition"):  # that caller has had its answer
             fields.ClearField(name)  # type: ignore[arg-type]
         header = header_of(fields.SerializeToString())
-        self.prepare(header, [], now)
+        if (other := self._holder_of_key(row, now)) is not None:
+            self._keys.remove(other, now)
         [call] = self._table.add(header, [id], [row.arguments], now)
-        if header.key and not self._keys.is_taken(header):
+        if header.key:
             self._keys.add(call, now)
         self._inputs.restore(call, row.inputs, now)
         owner.admit(call, now)
@@ -586,7 +597,10 @@ def _end_of(call: Call, ended: Ended) -> _Progress:
     """Return what the row of an ended call says."""
     history = [each for each in call.history() if each.event not in (STORE, *MARKS)]
     was_sent = len(history) > 1 and history[1].event == SEND
-    has_run = was_sent or ended.kind not in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED)
+    has_not_begun = ended.kind in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED) or keys.has_failed_with_input(
+        call
+    )
+    has_run = was_sent or not has_not_begun
     answer = call.answer if answer_forms.is_result(call.answer) else b""
     if len(answer) > MAX_ANSWER_BYTES or answer_forms.is_blob(call.answer):
         answer = failure(ended.error) if ended.error else NOT_IN_STORE

@@ -524,3 +524,26 @@ def test_a_plain_call_becomes_a_job_when_a_job_has_its_key(head, has_files):
     head.later(1)
     assert sorted(head.finish_all()) == ["first", "plain"]
     assert [given(run) for run in head.runs if run.id == "plain"] == [["job" if has_files else "plain"]]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_failed_job_does_not_run_again_beside_the_call_that_has_its_key(head: Head, has_ended) -> None:
+    head.submit("a", key="k")
+    head.fail()
+    head.later(2 * HOUR)
+    head.submit("b", key="k")
+    if has_ended:
+        head.finish()
+        head.down_and_up()
+    assert head.retry("a").refused == {"a": "call b has its key now, and does its work"}
+
+
+def test_only_one_of_two_failed_jobs_with_one_key_runs_again(head: Head) -> None:
+    for id in "ab":
+        head.later(2 * HOUR)
+        head.submit(id, key="k")
+        head.fail()
+    assert head.retry("a", "b").ids == ["a"]
+    assert head.submit("c", key="k") == "a" and head.finish_all() == ["a"]
+    head.down_and_up()
+    assert head.submit("d", key="k") == "a"
