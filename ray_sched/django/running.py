@@ -13,6 +13,7 @@ from django.utils import timezone
 from ray_sched.django.connections import fresh_connections
 from ray_sched.django.framework import base, normalize_json, signals
 from ray_sched.django.results import Enqueued, fail, succeed
+from ray_sched.errors import HttpError
 from ray_sched.runtime import nesting
 
 
@@ -47,7 +48,7 @@ def ray_sched_attempt(result: Any, *, is_last: bool) -> Any:
     try:
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
     except BaseException as error:
-        if is_last:
+        if is_last or (isinstance(error, HttpError) and error.status < 500):
             fail(result, type(error), traceback.format_exc(), timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
         raise

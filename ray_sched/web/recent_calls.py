@@ -56,8 +56,7 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
     accounts = view.why(call.id).values()
     events = [event for account in accounts for event in account.events]
     current = [text for account in accounts for text in account.current]
-    if call.state != WAITING:
-        events += [(time.time(), text) for text in current]
+    events += [(time.time(), text) for text in current]
     events.sort(key=itemgetter(0))
     job = _ended_job(jobs, call)
     row = _row(call._replace(sent_at=call.sent_at or job.started_at), runs[call.id], arguments)

@@ -51,12 +51,16 @@ def test_all_threads_of_background_actors_have_a_lower_priority(group: Group) ->
 
 def test_a_group_listens_on_its_address_and_ray_on_loopback(group: Group) -> None:
     listening: set[tuple[str, int]] = set()
-    # Ray's own processes, and all that they started, are children of this one.
-    for process in psutil.Process().children(recursive=True):
-        with contextlib.suppress(psutil.Error):  # it has ended
-            sockets = process.net_connections("tcp")
-            listening |= {tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN}
-    assert {port for ip, port in listening if ip == CONFIG.host} >= set(group_ports(CONFIG))
+
+    def has_all_ports() -> bool:
+        # Ray's own processes, and all that they started, are children of this one.
+        for process in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.Error):  # it has ended
+                sockets = process.net_connections("tcp")
+                listening.update(tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN)
+        return {port for ip, port in listening if ip == CONFIG.host} >= set(group_ports(CONFIG))
+
+    eventually(has_all_ports, "all ports are open")  # an earlier test may have restarted an executor
     assert {ip for ip, _ in listening} <= {CONFIG.host, "127.0.0.1", "::1", "::ffff:127.0.0.1"}
 
 

@@ -127,6 +127,7 @@ export function CallPage({ id }: { id: string }) {
     </p>
   );
   if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
+  const happened = call.events.filter(({ text }) => !call.why.includes(text));
   // Errors of earlier attempts are only in the timeline.
   const failed = call.error && call.steps.filter((step) => step.error.startsWith(call.error)).at(-1);
   return (
@@ -169,7 +170,7 @@ export function CallPage({ id }: { id: string }) {
       )}
       <h2>What happened</h2>
       <ol class="card events">
-        {call.events.map(({ time, text }) => (
+        {happened.map(({ time, text }) => (
           <li>
             <time>{exactMoment(time)}</time> {text}
           </li>

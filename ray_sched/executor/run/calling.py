@@ -226,5 +226,6 @@ def _short(value: Any, levels: int) -> str:
         first = itertools.islice(value, 3)
         items = [_short(each, 0) + (f": {_short(value[each], 0)}" if kind is dict else "") for each in first]
         opening, closing = repr(kind())[0], repr(kind())[1]
+        closing = ",)" if kind is tuple and len(value) == 1 else closing
         return opening + ", ".join(items + ["..."] * (len(value) > 3)) + closing
     return f"<{kind.__name__}>"
