@@ -243,6 +243,14 @@ def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     return dumps(obj) if kind is str else delimited(1, pickle.dumps(obj, PROTOCOL))
 
 
+def pickle_of_input(name: str) -> bytes:
+    """Return a pickle that loads as the input of this name, as that of a `Placeholder` does."""
+    text = name.encode()
+    function = pickle.GLOBAL + b"ray_sched.runtime.placeholders\nresult_of\n"
+    argument = pickle.BINUNICODE + len(text).to_bytes(4, "little") + text + pickle.TUPLE1
+    return pickle.PROTO + bytes([PROTOCOL]) + function + argument + pickle.REDUCE + pickle.STOP
+
+
 def loads(raw: bytes) -> Any:
     """Return the object in a serialized `Value`. Raises as `from_value` does."""
     return from_value(parse(cb.Value, raw))

@@ -37,6 +37,8 @@ from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs import store
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import MultiCausal, VectorClock
+from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
 from ray_sched.web.http_calls import HttpCalls, function_call, state_of
 from ray_sched.wire import ports
@@ -152,6 +154,49 @@ def test_a_dag_with_two_readers_moves_nothing(machine: Machine) -> None:
     results = [both(0.0).result(WAIT_S)]
     assert moved_by(lambda: results.append(both(0.0).result(WAIT_S))).in_all < OVERHEAD
     assert results == [SIZE // 8 + 1] * 2
+
+
+def register_branches(client: Any, source: Callable[..., Any], reader: Callable[..., Any]) -> None:
+    """Register the DAG "branches", in which two functions get the result of `source`."""
+    client.register(source, "source")
+    for name in "left", "right":
+        client.register(reader, name)
+    client.register(lambda library, *results: [*results], "sink")
+    links = [("source", "left"), ("source", "right"), ("left", "sink"), ("right", "sink")]
+    client.register_dag("branches", ["source", "left", "right", "sink"], links)
+
+
+@pytest.mark.parametrize(
+    ("source", "lengths"),
+    [
+        (lambda _: ("a", np.ones(SIZE // 8), b"bc"), [1, SIZE // 8, 2]),
+        (lambda _: ("a", bytes(SIZE)), [1, SIZE]),
+        (lambda _: (bytes(SIZE),), [SIZE]),
+        (lambda _: (("a", bytes(SIZE)), "bc"), [1, SIZE, 2]),
+        (lambda _: (("a", bytes(SIZE)),), [1, SIZE]),
+    ],
+    ids=["array", "bytes", "one item", "nested", "nested in one item"],
+)
+def test_a_tuple_that_is_spread_moves_nothing(machine: Machine, source: Any, lengths: list[int]) -> None:
+    def work() -> None:
+        future = machine.client.call_dag("branches", {"left": ["own"]})
+        assert future.result(WAIT_S) == [[3, *lengths], lengths]
+
+    register_branches(machine.client, source, lambda library, *items: [len(item) for item in items])
+    assert moved_by(work).in_all < OVERHEAD
+    eventually(lambda: not machine.blobs(), "the result is freed")
+
+
+def test_a_causal_step_moves_nothing_and_passes_on_what_it_has_read(machine: Machine) -> None:
+    def work() -> None:
+        arguments = {"source": [CloudburstReference("read")]}
+        future = machine.client.call_dag("branches", arguments, consistency="multi", output_key="written")
+        assert future.result(WAIT_S) == [SIZE, SIZE]
+
+    machine.kvs.put("read", MultiCausal(VectorClock({"writer": 3}), {}, frozenset([dumps(SIZE)])))
+    register_branches(machine.client, lambda library, size: bytes(size), lambda library, large: len(large))
+    assert moved_by(work).in_all < OVERHEAD
+    assert machine.kvs.get("written").dependencies == {"read": {"writer": 3}}
 
 
 def test_a_consumer_with_a_key_moves_nothing(machine: Machine) -> None:

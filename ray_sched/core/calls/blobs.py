@@ -296,7 +296,10 @@ class Blobs:
         blob = self.of.get(call)
         if blob is None or not blob.key:
             return call.answer
-        return answer_forms.of_blob(cb.BlobRef(name=blob.name, size=blob.size, key=blob.key))
+        ref = cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
+        if answer_forms.is_blob(call.answer):
+            ref.arguments = answer_forms.blob_in(call.answer).arguments
+        return answer_forms.of_blob(ref)
 
     def on_unreachable(self, blob: Blob, key: str, now: float) -> None:
         """Somebody could not fetch a blob; with a `key`, not even from there in the store."""

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.serialization.values import pickle_of_input
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -174,6 +175,14 @@ class DagRun:
 
 
 def _as_arguments(step: Call) -> bytes:
+    """Return the `Arguments` that a step gives to the next ones. A large result is their input."""
     if not answer_forms.is_blob(step.answer):
         return step.answer
-    return cb.Arguments(values=[cb.Value(input=step.id, whole=True)]).SerializeToString()
+    arguments = parse(cb.Arguments, answer_forms.blob_in(step.answer).arguments)
+    first, *others = arguments.values or [arguments.values.add(whole=True)]
+    if others:  # all come from one pickle, which only names the tuple
+        first.joint = pickle_of_input(step.id)
+        first.joined.extend(range(1, len(arguments.values)))
+    else:
+        first.input = step.id
+    return arguments.SerializeToString()

@@ -51,8 +51,8 @@ class RunHeader(Header):
         """A result of this size or more is a blob; 0: none is."""
 
     def _stay_bytes(self) -> int:
-        if self.has_next:  # what a causal step has read goes along with its result
-            return 0 if self.is_causal else self.fields.step.stay_bytes
+        if self.has_next:
+            return self.fields.step.stay_bytes
         if self.is_continued or self.to.address:  # their readers need the bytes in a message
             return 0
         if self.is_stored:

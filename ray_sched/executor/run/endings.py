@@ -245,20 +245,22 @@ class Endings:
         return None
 
     def _for_next(self, request: RunRequest, result: Any) -> bytes:
-        """Return the `Arguments` that the next functions of a DAG get, or a blob as their one argument."""
-        by_name = is_private(request.function)
-        convert = partial(to_value, by_name=by_name)
+        """Return the `Arguments` that the next functions of a DAG get, or a blob whose `BlobRef` has them."""
+        by_name, items = is_private(request.function), arguments_for_next(result)
         with self._unlocked:
-            if type(result) is not tuple and (
-                blob := self._blob_if_large(request, unwrapped(result), by_name)
-            ):
-                return blob
-            arguments = cb.Arguments(values=[pickled(convert, each) for each in arguments_for_next(result)])
+            blob = self._blob_if_large(request, items[0] if len(items) == 1 else items, by_name)
+            convert = partial(to_value, by_name=by_name)
+            values = [cb.Value() if blob else pickled(convert, each) for each in items]
+            arguments = cb.Arguments(values=values)
         if isinstance(result, WholeTuple):
             arguments.values[0].whole = True
         if request.dependencies is not None:
             arguments.dependencies.extend(request.dependencies.versions())
-        return arguments.SerializeToString()
+        if not blob:
+            return arguments.SerializeToString()
+        ref = answer_forms.blob_in(blob)
+        ref.arguments = arguments.SerializeToString()
+        return answer_forms.of_blob(ref)
 
     # --- errors ---
 

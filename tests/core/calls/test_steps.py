@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.calls.states import QUEUED, SENT, Ended
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.executing.requests import RunRequest
+from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.group import DIAMOND, RUNNING, Group, arguments, functions, given, header, value
+from tests.core.pipelines import SIZE, Pipelines, inputs_of, ip
 from tests.dags import dag
 
 ORIGINAL = "tcp://10.0.0.8:1"
@@ -206,6 +209,23 @@ def test_no_step_runs_twice_if_the_ingress_restarts_after_each_one(
     assert sorted(functions(group.runs)) == ["a", "b", "c", "d"]
     assert given(group.runs[-1]) == ["b", "c"]
     assert group.answers == {"1": [value("d")]} and has_no_steps(group)
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_a_large_result_in_the_store_is_still_spread_after_a_restart(from_snapshot: bool) -> None:
+    group = Pipelines()
+    [a] = group.needs("dag", name=DIAMOND)
+    name = group.names["dag"] = blob_name("ingress", a.owner.session, a.number)
+    sent = cb.Arguments(values=[cb.Value()] * 3, dependencies=[{"key": "read"}])
+    blob = cb.BlobRef(name=name, size=SIZE, machines=[ip(0)], arguments=sent.SerializeToString())
+    group.nodes[0].outcomes.end(a, pb.Outcome(value=answer_forms.of_blob(blob)))
+    [b] = group.report(0)
+    group.kept(0, "dag")
+    group.restart(from_snapshot=from_snapshot)
+    [c] = group.finish(b)
+    [answer] = inputs_of(c).values()
+    assert answer_forms.blob_in(answer).key
+    assert [*c.arguments().values[0].joined] == [1, 2] and c.arguments().dependencies == sent.dependencies
 
 
 def test_a_restarted_ingress_gives_up_the_steps_of_a_dag_that_has_ended(group: Group) -> None:
