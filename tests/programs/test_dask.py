@@ -306,6 +306,25 @@ def test_a_task_cannot_pass_on_a_lock_of_threads(client):
         dask.delayed(lambda lock: lock)(threading.Lock()).compute(scheduler=client)
 
 
+class Wrapper:
+    def __init__(self, content):
+        self.content = content
+
+    def __setitem__(self, index, block):
+        self.content[index if type(self.content) is np.ndarray else str(index)] = block
+
+
+@pytest.mark.parametrize("target", [np.ones(4), dask.delayed(np.ones)(4), Wrapper(np.zeros(4)), Wrapper({})])
+def test_a_write_to_a_copy_is_refused(client, target):
+    with pytest.raises(BadMessageError, match="only to a copy: use the array that compute returns"):
+        da.store(da.ones(4, chunks=2), target, scheduler=client)
+
+
+def test_the_file_system_in_memory_is_refused(client):
+    with pytest.raises(BadMessageError, match="memory:// with your program: use a path"):
+        db.from_sequence("ab").to_textfiles("memory://refused/*.txt", scheduler=client)
+
+
 def test_mistakes_are_named(client):
     with pytest.raises(TypeError, match="use submit"):
         client(abs, -1)

@@ -105,3 +105,28 @@ with h5py.File(io.BytesIO(), "w") as file:
         print(error)
 """)  # fmt: skip
     assert lines[:2] == ["True", "True True"] and "read it into an array" in lines[2]
+
+
+def test_what_cannot_be_written_is_refused(run):
+    lines = run("""
+import io, xarray as xr, zarr
+
+data = xr.Dataset(dict(a=(("y", "x"), blocks)))
+archive = zarr.storage.ZipStore("a.zip", mode="w")
+dask.config.set(scheduler=client)
+for write in (
+    lambda: da.store(blocks, zarr.zeros(values.shape, chunks=(12, 100))),
+    lambda: data.to_zarr(zarr.storage.MemoryStore(), consolidated=False),
+    lambda: da.store(blocks, np.memmap("a.bin", "f8", "w+", shape=values.shape)),
+    lambda: da.store(blocks, zarr.zeros(values.shape, store=archive)),
+    lambda: data.to_netcdf(io.BytesIO(), engine="h5netcdf"),
+    lambda: data.to_netcdf(engine="scipy"),
+    lambda: da.to_hdf5("a.h5", "/a", blocks),
+):
+    try:
+        print("written:", write())
+    except ray_sched.errors.BadMessageError as error:
+        print(error)
+""")  # fmt: skip
+    advice = ["use the array that compute returns"] * 3 + ['scheduler="threads"'] * 4
+    assert [line for line, text in zip(lines, advice, strict=True) if text not in line] == []

@@ -17,6 +17,10 @@ from ray_sched.runtime import placeholders
 
 _DRIVERS_FOR_PATHS: Final = ("sec2", "stdio", "windows", "direct")
 """With the others, an HDF5 file is in memory, in a Python object, or in several files."""
+_ONLY_A_COPY: Final = (
+    "executors cannot share {} with your program: use a path that all executors have, or persist the data "
+    'with the client, and then write it within dask.config.set(scheduler="threads")'
+)
 
 Reducer = Callable[[Any, set[str]], Any]
 """Returns how to pickle an object, and adds the names of the locks that its task needs."""
@@ -76,7 +80,36 @@ def _open_hdf5(path: str, name: str | None, is_written: bool) -> Any:
     return file if name is None else file[name]
 
 
+def _reduce_file_object(manager: Any, names: set[str]) -> Any:
+    """xarray has this manager for files in memory, in Python objects and at URLs."""
+    if _is_for_writing(manager):
+        raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
+    return NotImplemented
+
+
+def _reduce_netcdf3(file: Any, names: set[str]) -> Any:
+    """xarray's other managers have such a file only if it has no path."""
+    if file.mode != "r":
+        raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
+    return NotImplemented
+
+
+def _reduce_zip(store: Any, names: set[str]) -> Any:
+    """Each process would write its own list of the archive's files."""
+    if getattr(store, "_zmode", getattr(store, "mode", "r")) != "r":
+        raise TypeError(_ONLY_A_COPY.format("a ZIP file that is open for writing"))
+    return NotImplemented
+
+
+def _refuse_memory(file_system: Any, names: set[str]) -> Any:
+    raise TypeError(_ONLY_A_COPY.format("the file system memory://"))
+
+
 _REDUCERS: Final[dict[tuple[str, str], Reducer]] = {
     ("xarray.backends.file_manager", "CachingFileManager"): _reduce_manager,
+    ("xarray.backends.file_manager", "PickleableFileManager"): _reduce_file_object,
+    ("scipy.io", "netcdf_file"): _reduce_netcdf3,
     ("h5py", "HLObject"): _reduce_hdf5,
+    ("zarr.storage", "ZipStore"): _reduce_zip,
+    ("fsspec.implementations.memory", "MemoryFileSystem"): _refuse_memory,
 }

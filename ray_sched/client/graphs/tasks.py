@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import cloudpickle
 
-from ray_sched.client.graphs import files, locks
+from ray_sched.client.graphs import files, locks, targets
 from ray_sched.code.captured import is_code
 from ray_sched.pickling import by_value
 from ray_sched.runtime import placeholders
@@ -138,6 +138,8 @@ class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return NotImplemented
 
     def _reduce_code(self, obj: Any) -> Any:
+        if targets.is_store(obj):
+            return targets.checked_store, ()
         kind = type(obj)
         module = getattr(obj, "__name__" if kind is ModuleType else "__module__", None)
         if (isinstance(module, str) and own_modules.is_own(module)) or (
