@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import secrets
 import socket
 import time
@@ -27,6 +28,7 @@ from ray_sched.cluster import local_mode, names, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
+from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
@@ -312,12 +314,27 @@ def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args
         raise AlreadyRunningError(f"the actor {name} is in this Ray cluster already: {error}") from None
 
 
+def _hash_seed(on_host: Mapping[str, Any], timeout_s: float) -> str:
+    """Return the seed that the user has set here or for Ray's node, or else a new one."""
+    if seed := os.environ.get(HASH_SEED):
+        return seed
+    on_node = ray.remote(lambda: os.environ.get(HASH_SEED)).options(num_cpus=0, **on_host)
+    try:
+        return str(ray.get(on_node.remote(), timeout=timeout_s) or new_hash_seed())
+    except GetTimeoutError:
+        raise TimedOutError(f"Ray has started no process within {timeout_s:g} s: see its logs") from None
+
+
 def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return Ray's options for the actors on the group's host, and those for its GPU executors."""
     if local_mode.is_on():
         return {}, {}
     node = host_node(living_nodes(), config.host, ray.get_runtime_context().get_node_id())
-    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)}
+    on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+    options: dict[str, Any] = {"scheduling_strategy": on_node}
+    if config.ray_address:  # the executors that the Policy starts inherit its variables
+        seed = _hash_seed(options, config.start_timeout_s)
+        options["runtime_env"] = {"env_vars": {HASH_SEED: seed}}
     count = config.executor.gpu_count
     if not count:
         return options, options

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
@@ -26,6 +27,9 @@ Ray's ports can run code."""
 WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 """Below `uv run`, Ray would upload the current folder and start each worker through uv. That fails in a
 subfolder of the project, and in a large folder."""
+
+HASH_SEED: Final = "PYTHONHASHSEED"
+"""Python reads it when a process starts. All processes of a group get the same value."""
 
 _STARTS_AT_ONCE: Final = "RAY_worker_maximum_startup_concurrency"
 
@@ -77,7 +81,13 @@ def for_own_cluster(inherited: Mapping[str, str]) -> dict[str, str]:
         if name not in _OF_OTHER_CLUSTER and not name.startswith(_ALL_DEVICES)
     }
     at_once = max(int(OWN_CLUSTER[_STARTS_AT_ONCE]), usable_cores())
-    return {**kept, **OWN_CLUSTER, _STARTS_AT_ONCE: str(at_once)}
+    seed = inherited.get(HASH_SEED) or new_hash_seed()
+    return {**kept, **OWN_CLUSTER, _STARTS_AT_ONCE: str(at_once), HASH_SEED: seed}
+
+
+def new_hash_seed() -> str:
+    """Return a random seed. With a known one, HTTP requests could have keys that collide."""
+    return str(1 + secrets.randbelow(2**32 - 1))
 
 
 def check_version() -> None:

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ray_sched.cluster import ray_environment
-from ray_sched.cluster.ray_environment import ANY_RAY, NEWEST_RAY, OLDEST_RAY, OWN_CLUSTER
+from ray_sched.cluster.ray_environment import ANY_RAY, HASH_SEED, NEWEST_RAY, OLDEST_RAY, OWN_CLUSTER
 from ray_sched.errors import RaySchedError
 
 
@@ -39,8 +39,13 @@ def test_the_actor_classes_of_a_group_of_an_earlier_version_can_be_loaded() -> N
 def test_an_own_cluster_inherits_nothing_of_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_environment, "usable_cores", lambda: 8)
     inherited = {"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}", "RAY_REDIS_ADDRESS": "redis:6379", "LANG": "C"}
-    more = {"LANG": "C", "RAY_worker_maximum_startup_concurrency": "8"}
-    assert ray_environment.for_own_cluster(inherited) == OWN_CLUSTER | more
+    more = {"LANG": "C", "RAY_worker_maximum_startup_concurrency": "8", HASH_SEED: "0"}
+    assert ray_environment.for_own_cluster(inherited | {HASH_SEED: "0"}) == OWN_CLUSTER | more
+
+
+def test_each_own_cluster_gets_a_hash_seed_of_its_own() -> None:
+    seeds = {int(ray_environment.for_own_cluster(given)[HASH_SEED]) for given in ({}, {}, {HASH_SEED: ""})}
+    assert len(seeds) == 3 and all(0 < seed < 2**32 for seed in seeds)
 
 
 def test_ray_reads_the_variables_again_and_forgets_them() -> None:

@@ -57,19 +57,20 @@ def all_have_left() -> bool:
     return not executors(HOST) and ray.available_resources().get("CPU") == 3
 
 
-def test_long_calls_run_on_all_nodes(client: Client) -> None:
-    def meet(others: int) -> str:
-        """Return this node's address when so many others run at the same time."""
+def test_long_calls_run_on_all_nodes_which_hash_alike(client: Client) -> None:
+    def meet(others: int) -> tuple[str, int]:
+        """Return this node's address and a hash when so many others run at the same time."""
         import ray_sched
 
         client = ray_sched.connect()
         client.counter("met").add(1)
         while client.counter("met").value < others:
             time.sleep(0.02)
-        return str(ray.util.get_node_ip_address())
+        return str(ray.util.get_node_ip_address()), hash("text")
 
     calls = [client.submit(meet, 3) for _ in range(3)]
-    assert {call.result(timeout=START_S) for call in calls} == {"127.0.0.1", RIGHT, LEFT}
+    nodes, hashes = zip(*[call.result(timeout=START_S) for call in calls], strict=True)
+    assert {*nodes} == {"127.0.0.1", RIGHT, LEFT} and len({*hashes}) == 1
 
 
 APP = """
@@ -81,17 +82,19 @@ def meet(counter):
     met.add(1)
     while met.value < 2:
         time.sleep(0.02)
-    return os.environ["VERSION"], ray.util.get_node_ip_address()
+    return os.environ["VERSION"], ray.util.get_node_ip_address(), hash("text")
 """
 
 
 def test_an_app_runs_on_two_nodes_and_is_deployed_again(client: Client, tmp_path: Path) -> None:
     (tmp_path / "far.py").write_text(APP)
+    of_others = client.submit(hash, "text").result(START_S)
     for version in "12":
         client.deploy("far", env={"VERSION": version}, executors=(2, 2), folder=tmp_path)
         calls = [client.function("far.meet")(f"app {version}") for _ in range(2)]
-        versions, nodes = zip(*[call.result(START_S) for call in calls], strict=True)
+        versions, nodes, hashes = zip(*[call.result(START_S) for call in calls], strict=True)
         assert (versions, len({*nodes})) == ((version, version), 2)
+        assert hashes == (of_others, of_others)
     client.remove("far")
 
 
@@ -185,3 +188,5 @@ def test_each_kind_runs_on_a_node_that_has_what_it_needs(client: Client, nodes: 
     eventually(lambda: not place.options(executor="gpu")().exception(START_S), "the Ingress knows that, too")
     assert place.options(executor="gpu")().result(START_S) == ("127.0.15.39", "0")
     assert place.options(executor="wide")().result(START_S)[0] == "127.0.15.39"
+    hashed = client.function(lambda: hash("text"))
+    assert len({hashed.options(executor=kind)().result(START_S) for kind in ("gpu", "wide")}) == 1

@@ -325,6 +325,17 @@ def test_the_file_system_in_memory_is_refused(client):
         db.from_sequence("ab").to_textfiles("memory://refused/*.txt", scheduler=client)
 
 
+def test_all_executors_hash_alike_and_restarted_ones_too(client, tmp_path):
+    def meet():
+        (tmp_path / str(os.getpid())).touch()
+        while len([*tmp_path.iterdir()]) < 3:
+            time.sleep(0.01)
+        return hash("text")
+
+    assert isinstance(client.submit(os._exit, 1).exception(), ExecutorDiedError)
+    assert len({each.result() for each in [client.submit(meet) for _ in range(3)]}) == 1
+
+
 def test_mistakes_are_named(client):
     with pytest.raises(TypeError, match="use submit"):
         client(abs, -1)
