@@ -17,6 +17,7 @@ from importlib.util import find_spec
 import dask
 import dask.array as da
 import dask.bag as db
+import fsspec
 import numpy as np
 import partd
 import pytest
@@ -74,6 +75,15 @@ def test_an_executor_without_the_folder_of_a_shuffle_says_what_to_do(tmp_path):
     shutil.rmtree(tmp_path / "shuffle")  # as on another machine
     with pytest.raises(FileNotFoundError, match=r"dataframe\.shuffle\.method"):
         pickle.loads(sent)
+
+
+def test_a_shuffle_on_disk_appends(tmp_path):
+    folder, pickler = tasks.ShuffleFolder(partd.File(str(tmp_path))), tasks.TaskPickler()
+    assert [pickler.dumps(None, [], {"a": each}).appends for each in (folder, 1, folder)] == [
+        True,
+        False,
+        True,
+    ]
 
 
 def test_data_frames(program):
@@ -334,6 +344,50 @@ def test_all_executors_hash_alike_and_restarted_ones_too(client, tmp_path):
 
     assert isinstance(client.submit(os._exit, 1).exception(), ExecutorDiedError)
     assert len({each.result() for each in [client.submit(meet) for _ in range(3)]}) == 1
+
+
+def noting(path, end):
+    """Return a task that notes each attempt in a file, and calls `end` with its number."""
+
+    def attempt(*ignored):
+        with path.open("a") as file:
+            file.write("+")
+        return end(len(path.read_text()))
+
+    return dask.delayed(attempt)
+
+
+def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
+    task = noting(tmp_path / "attempts", lambda number: number if number == 4 else os._exit(1))
+    assert (task(SerializableLock()) + 1).compute(scheduler=client) == 5
+
+
+@pytest.mark.parametrize(
+    ("end", "error", "given", "options"),
+    [
+        (lambda _: 1 / 0, ZeroDivisionError, None, {}),
+        (lambda _: os._exit(1), ExecutorDiedError, None, {"retries": 0}),
+        (lambda _: os._exit(1), ExecutorDiedError, fsspec.open("log", "at"), {}),
+    ],
+    ids=["its own error", "no retries", "it appends"],
+)
+def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
+    with pytest.raises(error):
+        noting(tmp_path / "attempts", end)(given).compute(scheduler=client, **options)
+    assert (tmp_path / "attempts").read_text() == "+"
+
+
+def test_a_lost_result_is_made_again(client, tmp_path):
+    pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
+
+    def lose(array):
+        for path in glob.glob(pattern):
+            os.remove(path)
+
+    ones = noting(tmp_path / "attempts", lambda _: np.ones(100_000))()
+    total = dask.delayed(lambda array, _: array.sum())(ones, dask.delayed(lose)(ones))
+    assert total.compute(scheduler=client) == 100_000
+    assert (tmp_path / "attempts").read_text() == "++"
 
 
 def test_mistakes_are_named(client):

@@ -32,6 +32,8 @@ from ray_sched.wire.codec import BATCH_CALLS
 
 OPTIONS: Final = tuple(options_in(Where.DASK))
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
+AFTER_LOSSES: Final = DEFAULTS.changed({"retries": 3, "retry_on": ()})
+"""The options without `retries`: a task is repeated if its executor or its result is lost."""
 MAX_OPEN_CALLS: Final = 4096
 MAX_OPEN_BYTES: Final = 1 << 28
 """Of the arguments of open calls."""
@@ -86,12 +88,14 @@ class _GraphCalls:
         self._dask: Any = _task_spec
         self._client = client
         changes: Any = {name: keywords[name] for name in OPTIONS if name in keywords}
-        self._options = DEFAULTS.changed(changes) if changes else DEFAULTS
+        self._options_to_append = DEFAULTS.changed(changes)
+        """For tasks that append to a file. A second attempt would append the same data again."""
+        self._options = (DEFAULTS if "retries" in changes else AFTER_LOSSES).changed(changes)
         self._pickler = TaskPickler()
         self._locks = JoinedLocks()
         self._names: set[str] = set()
         self._functions: dict[tuple[Any, ...], RemoteFunction[..., Any]] = {}
-        """By the name of the tasks, and the ids of their code. Each function keeps its code alive."""
+        """By the tasks' name, `appends`, and the ids of their code. Each function keeps its code alive."""
         self._sources: dict[Key, Any] = {}
         """For each key that is still needed: its future, or its `DataNode`."""
         self._batch: dict[Key, tuple[Any, ...]] = {}
@@ -193,10 +197,11 @@ class _GraphCalls:
                 self._names.add(name)
             else:
                 name = "task"
-        identity = name, *map(id, task.code)
+        identity = name, task.appends, *map(id, task.code)
         if (function := self._functions.get(identity)) is None:
             registration = Registration(self._client, task.runner(name), None, plain)
-            function = RemoteFunction(self._client, registration, options=self._options)
+            options = self._options_to_append if task.appends else self._options
+            function = RemoteFunction(self._client, registration, options=options)
             self._functions[identity] = function
         return function
 

@@ -10,6 +10,7 @@ import io
 import itertools
 import os
 import pickle
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -91,6 +92,8 @@ class PickledTask:
     """The program's functions, classes and modules, which `_code_at` has to find."""
     locks: set[str] = field(default_factory=set)
     """The names of the locks that the task needs."""
+    appends: bool = False
+    """True if the task is known to append to a file."""
 
     def runner(self, name: str) -> Callable[..., Any]:
         """Return the function for all tasks with this name and code."""
@@ -134,12 +137,20 @@ class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return locks.reduce(obj, self._arguments, self._task.locks)
         if (reduce := files.reducer_for(obj)) is not None:
             return reduce(obj, self._task.locks)
-        self._ordinary.add(type(obj))
+        if type(obj) is ShuffleFolder:
+            self._task.appends = True
+        elif locks.is_instance(obj, "fsspec.core", "OpenFile"):
+            self._task.appends |= "a" in obj.mode
+        else:
+            self._ordinary.add(type(obj))
         return NotImplemented
 
     def _reduce_code(self, obj: Any) -> Any:
         if targets.is_store(obj):
             return targets.checked_store, ()
+        if obj is getattr(sys.modules.get("dask.dataframe.io.hdf"), "_pd_to_hdf", None):
+            self._task.appends = True
+            return NotImplemented
         kind = type(obj)
         module = getattr(obj, "__name__" if kind is ModuleType else "__module__", None)
         if (isinstance(module, str) and own_modules.is_own(module)) or (
