@@ -361,6 +361,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             )
         return placeholders.result_of, (name_of(self),)
 
+    def __dask_tokenize__(self) -> tuple[str, str, int]:
+        """Dask names a task after its arguments."""
+        return self.host, self.id, self.number
+
     def __repr__(self) -> str:
         return f"Future({self.what}, id={self.id!r})"
 

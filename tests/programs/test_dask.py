@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import gc
 import glob
 import operator
 import os
@@ -54,7 +55,45 @@ def test_persist_and_the_configured_scheduler(client):
     with dask.config.set(scheduler=client):
         pids = da.zeros(40_000, chunks=10_000).map_blocks(lambda block: block + os.getpid()).persist()
         assert (pids - pids.mean()).sum().compute() == pytest.approx(0)
-    assert all(type(block) is np.ndarray and block[0] != os.getpid() for block in pids.dask.values())
+    assert os.getpid() not in pids.compute(scheduler="sync")
+
+
+def test_persisted_parts_stay_on_their_machine_until_they_are_dropped(client, tmp_path):
+    eventually(lambda: not results_here(), "those of other tests are freed")
+    make = noting(tmp_path / "attempts", lambda _: np.ones(50_000))
+    blocks = [da.from_delayed(make(number), (50_000,), float) for number in range(4)]
+    ones = da.concatenate(blocks).persist(scheduler=client)
+    again = ones.persist(scheduler=client)
+    assert (ones + again).sum().compute(scheduler=client) == 400_000
+    assert client.submit(lambda array: array.sum().compute(scheduler="sync"), ones).result() == 200_000
+    futures = [task.func.source for task in ones.dask.values()]
+    assert len(results_here()) == 4 and not any(future.large.is_read for future in futures)
+    assert (
+        ones.sum().compute(scheduler="threads") == pickle.loads(pickle.dumps(ones)).sum().compute() == 200_000
+    )
+    assert (tmp_path / "attempts").read_text() == "++++"
+    del ones, again, futures
+    gc.collect()
+    eventually(lambda: not results_here(), "all are freed")
+
+
+def test_bags_and_delayed_values_are_persisted(client):
+    bag, value = db.range(60_000, npartitions=2).map(str), dask.delayed(bytes)(100_000)
+    bag, value, small = dask.persist(bag, value, dask.delayed(abs)(-1), scheduler=client)
+    for scheduler in (client, "sync"):
+        computed = dask.compute(bag.map(int).max(), value, small, scheduler=scheduler)
+        assert computed == (59_999, bytes(100_000), 1)
+
+
+def test_futures_are_arguments_of_tasks(client):
+    large, small = client.submit(np.ones, 100_000), client.submit(abs, -2)
+    nested = dask.delayed(lambda first, more: first.sum() * more["factors"][0], pure=True)
+    blocks = da.ones(4, chunks=2).map_blocks(operator.mul, small, dtype=float).sum()
+    values = nested(large, {"factors": [small]}), blocks, dask.delayed(small), dask.delayed(small) + blocks
+    assert [each.compute(scheduler=client) for each in values] == [200_000, 8, 2, 10]
+    assert not large.large.is_read
+    with pytest.raises(ZeroDivisionError):
+        dask.delayed(abs)(client.submit(divmod, 1, 0)).compute(scheduler=client)
 
 
 @pytest.mark.parametrize("shuffle", [None, "tasks"])
@@ -94,6 +133,7 @@ from ray_sched.client.graphs import rewriting
 rewriting.ShuffleFolder = None  # shuffles must not need one machine
 table = pd.DataFrame({"key": np.arange(1000) * 7 % 13, "value": np.arange(1000.0)[::-1]})
 frame = dd.from_pandas(table, npartitions=4)
+large = dd.from_pandas(pd.concat([table] * 20, ignore_index=True), npartitions=2)
 for each in (
     frame.groupby("key").value.mean(),
     frame.groupby("key").value.sum(split_out=3),
@@ -101,13 +141,14 @@ for each in (
     frame.set_index("value"),
     frame.shuffle("key").partitions[[1, 3]],
     frame.shuffle("key").persist(scheduler=client),
+    large.abs().persist(scheduler=client) + 1,
 ):
     computed = each.compute(scheduler=client), each.compute(scheduler="sync")
     ours, right = [pd.DataFrame(one).reset_index(drop="key_x" in one) for one in computed]
     print(ours.sort_values([*ours], ignore_index=True).equals(right.sort_values([*ours], ignore_index=True)))
 """})  # fmt: skip
     packages = {} if find_spec("pandas") else {"PYTHONPATH": str(PACKAGES)}  # `make test-lowest` has its own
-    assert program.run(**packages).split() == ["True"] * 6
+    assert program.run(**packages).split() == ["True"] * 7
 
 
 def test_literals_aliases_and_nested_keys(client):

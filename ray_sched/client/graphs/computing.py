@@ -10,6 +10,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import queue
+import sys
+import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
@@ -20,7 +22,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.graphs import rewriting
 from ray_sched.client.graphs.locks import JoinedLocks
 from ray_sched.client.graphs.rewriting import Graph, Key
-from ray_sched.client.graphs.tasks import PickledTask, TaskPickler
+from ray_sched.client.graphs.tasks import KeptPart, PickledTask, TaskPickler
 from ray_sched.client.options import DEFAULTS, Where, options_in
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
@@ -58,7 +60,30 @@ def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, 
         rewriting.make_shuffle_folders(graph, at_end)
         calls = _GraphCalls(client, keywords)
         at_end.callback(calls.cancel)
-        return _nested(keys, calls.run(graph, wanted))
+        take = _kept if _is_persist() else _value
+        return _nested(keys, {key: take(key, source) for key, source in calls.run(graph, wanted).items()})
+
+
+def _is_persist() -> bool:
+    """Return whether Dask's `persist` has called the client. It gives the same arguments as `compute`."""
+    from dask.base import persist
+
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    in_dask = (frame.f_code for frame in frames if frame.f_globals.get("__name__", "").startswith("dask."))
+    return next(in_dask, None) is persist.__code__
+
+
+def _value(key: Key, source: Any) -> Any:
+    return source.result()[0] if isinstance(source, Future) else source.value
+
+
+def _kept(key: Key, source: Any) -> Any:
+    """Return what a persisted collection has for a part. A small result has come to the program already."""
+    from dask._task_spec import Task
+
+    if isinstance(source, Future) and source.large is not None:
+        return Task(key, KeptPart(source))
+    return _value(key, source)
 
 
 def _flattened(keys: Any) -> Iterator[Key]:
@@ -73,10 +98,11 @@ def _nested(keys: Any, values: Mapping[Key, Any]) -> Any:
     return tuple(_nested(each, values) for each in keys) if isinstance(keys, list) else values[keys]
 
 
-def _is_large(value: Any) -> bool:
+def _needs_call(value: Any, is_shared: bool) -> bool:
+    """Return False for data that travels with the tasks that use it."""
     from dask.sizeof import sizeof
 
-    return bool(sizeof(value) >= LARGE_BYTES)
+    return isinstance(value, Future) or (is_shared and bool(sizeof(value) >= LARGE_BYTES))
 
 
 class _GraphCalls:
@@ -106,7 +132,7 @@ class _GraphCalls:
         self._ended = queue.SimpleQueue[Future[Any]]()
 
     def run(self, graph: Graph, wanted: Iterable[Key]) -> dict[Key, Any]:
-        """Return the values of some keys."""
+        """Return the sources of some keys, when all calls have ended."""
         own_modules.find()
         sources = self._sources
         uses = Counter(itertools.chain(wanted, *[node.dependencies for node in graph.values()]))
@@ -118,9 +144,7 @@ class _GraphCalls:
                 if not uses[each]:
                     del sources[each]
         self._wait_for_all()
-        return {
-            key: each.result()[0] if type(each) is Future else each.value for key, each in sources.items()
-        }
+        return sources
 
     def cancel(self) -> None:
         """Cancel the calls that no executor has yet."""
@@ -128,13 +152,15 @@ class _GraphCalls:
         self._client.calls.cancel_all(futures)
 
     def _add(self, key: Key, node: Any, is_shared: bool) -> None:
-        """Give a node its source. Data needs a call only if it is large, and several tasks need it."""
+        """Give a node its source."""
         sources = self._sources
         if not sources.keys() >= node.dependencies:
             self._send_batch()
         if type(node) is self._dask.Alias:
             sources[key] = sources[node.target]
-        elif type(node) is self._dask.DataNode and not (is_shared and _is_large(node.value)):
+        elif type(part := getattr(node, "func", None)) is KeptPart and isinstance(part.source, Future):
+            sources[key] = part.source
+        elif type(node) is self._dask.DataNode and not _needs_call(node.value, is_shared):
             sources[key] = node
         else:
             self._add_task(key, node)
@@ -163,7 +189,7 @@ class _GraphCalls:
             for piece in pieces.keys() - {key}:
                 del self._sources[piece]
         else:
-            self._add_call(key, task, [*futures.values()])
+            self._add_call(key, task, [*task.futures, *futures.values()])
 
     def _add_call(self, key: Key, task: PickledTask, futures: list[Future[Any]]) -> None:
         """Add the call for a task to the batch. The calls before it go first, unless they are alike."""

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import cloudpickle
 
+from ray_sched.client.future import Future
 from ray_sched.client.graphs import files, locks, targets
 from ray_sched.code.captured import is_code
 from ray_sched.pickling import by_value
@@ -38,11 +39,16 @@ def _code_at(index: int) -> Any:
     return _code.get()[index]
 
 
-def _run(code: Sequence[Any], task: bytes, inputs: Sequence[list[Any]]) -> list[Any]:
+def _run(code: Sequence[Any], task: bytes, inputs: Sequence[Any]) -> list[Any]:
+    """`inputs` has the results of the futures within the task, and then those of other tasks."""
+
+    def result_at(place: str) -> Any:
+        return inputs[int(place)]
+
     with files.closed_afterwards():
-        with placeholders.using(_code, code):
+        with placeholders.using(_code, code), placeholders.using(placeholders.reading, result_at):
             node, keys, values = pickle.loads(task)
-        for key, (value,) in zip(keys, inputs, strict=True):
+        for key, (value,) in zip(keys, inputs[len(inputs) - len(keys) :], strict=True):
             values[key] = value
         result = node(values)
         return [iter([*result]) if isinstance(result, _LAZY) else result]
@@ -52,7 +58,7 @@ def _runner(name_and_code: tuple[str, Sequence[Any]]) -> Callable[..., Any]:
     """Return the function for some tasks. The scheduler learns run times by function."""
     name, code = name_and_code
 
-    def run(task: bytes, *inputs: list[Any]) -> list[Any]:
+    def run(task: bytes, *inputs: Any) -> list[Any]:
         return _run(code, task, inputs)
 
     run.__name__ = name
@@ -85,11 +91,33 @@ class ShuffleFolder:
         return _open_shuffle_folder, (self.path, cloudpickle.dumps(self._store))
 
 
+class KeptPart:
+    """A part of a persisted collection. It is a function, so that every scheduler can compute it."""
+
+    def __init__(self, source: Future[list[Any]] | list[Any]) -> None:
+        self.source = source
+        """The future of the part's task. In a copy, it is the result."""
+
+    def __call__(self) -> Any:
+        return (self.source.result() if isinstance(self.source, Future) else self.source)[0]
+
+    def __dask_tokenize__(self) -> Any:
+        from dask.base import tokenize
+
+        return tokenize(self.source)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        is_argument = placeholders.naming.get() is not None
+        return KeptPart, (self.source if is_argument else [self()],)
+
+
 @dataclass(slots=True)
 class PickledTask:
     body: bytes = b""
     code: list[Any] = field(default_factory=list)
     """The program's functions, classes and modules, which `_code_at` has to find."""
+    futures: list[Future[Any]] = field(default_factory=list)
+    """Those within the task. They are the next arguments of its call."""
     locks: set[str] = field(default_factory=set)
     """The names of the locks that the task needs."""
     appends: bool = False
@@ -133,6 +161,11 @@ class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return self._reduce_code(obj) if is_code(obj) else self._reduce_object(obj)
 
     def _reduce_object(self, obj: Any) -> Any:
+        if isinstance(obj, Future):
+            self._task.futures.append(obj)
+            return placeholders.result_of, (str(len(self._task.futures) - 1),)
+        if type(obj) is KeptPart:
+            return KeptPart, (obj.source,)
         if locks.is_lock(obj):
             return locks.reduce(obj, self._arguments, self._task.locks)
         if (reduce := files.reducer_for(obj)) is not None:
