@@ -4,10 +4,12 @@ import concurrent.futures
 import contextlib
 import gc
 import glob
+import io
 import operator
 import os
 import pickle
 import queue
+import re
 import shutil
 import signal
 import tempfile
@@ -22,6 +24,8 @@ import fsspec
 import numpy as np
 import partd
 import pytest
+from dask.callbacks import Callback
+from dask.diagnostics import ProgressBar
 from dask.utils import SerializableLock
 
 import ray_sched
@@ -429,6 +433,46 @@ def test_a_lost_result_is_made_again(client, tmp_path):
     total = dask.delayed(lambda array, _: array.sum())(ones, dask.delayed(lose)(ones))
     assert total.compute(scheduler=client) == 100_000
     assert (tmp_path / "attempts").read_text() == "++"
+
+
+def test_progress_is_shown_as_for_a_map(client, monkeypatch):
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stdout", terminal)
+    assert client({"a": 1, "b": (abs, "a"), "c": "b", "d": (abs, "c")}, "d", progress=True) == 1
+    assert re.search(r"tasks +\[#+\] +4/4", terminal.getvalue())
+
+
+def test_the_bars_of_dask_and_the_web_page_follow_a_graph(client, tmp_path):
+    def wait(_):
+        while not (tmp_path / "go").exists():
+            time.sleep(0.01)
+
+    def for_page():
+        states = filter(None, [each.state() for each in client.calls.channel.answers.maps.values()])
+        return [(each.function, each.done, each.total) for each in states]
+
+    drawn, others = io.StringIO(), []
+    with (
+        ProgressBar(out=drawn),
+        Callback(start=others.append),
+        concurrent.futures.ThreadPoolExecutor() as threads,
+    ):
+        computed = threads.submit(client, {"a": (abs, 1), "b": (wait, "a"), "c": "b", "d": (id, "c")}, "d")
+        try:
+            eventually(lambda: "25% Completed" in drawn.getvalue(), "the bar has moved")
+            eventually(lambda: for_page() == [("Dask graph", 1, 4)], "the client reports the graph")
+        finally:
+            (tmp_path / "go").touch()
+        computed.result()
+    assert "100% Completed" in drawn.getvalue() and not others and not for_page()
+
+
+def test_the_bar_of_tqdm_follows_a_graph(client):
+    drawn = io.StringIO()
+    with pytest.importorskip("tqdm.dask").TqdmCallback(file=drawn):
+        client({"a": (abs, 1), "b": (abs, "a")}, "b")
+    assert "2/2" in drawn.getvalue()
 
 
 def test_mistakes_are_named(client):

@@ -21,6 +21,7 @@ from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import rewriting
 from ray_sched.client.graphs.locks import JoinedLocks
+from ray_sched.client.graphs.progress import GraphProgress
 from ray_sched.client.graphs.rewriting import Graph, Key
 from ray_sched.client.graphs.tasks import KeptPart, PickledTask, TaskPickler
 from ray_sched.client.options import DEFAULTS, Where, options_in
@@ -58,7 +59,11 @@ def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, 
     graph = rewriting.needed_for(rewriting.graph_of(collection), wanted)
     with contextlib.ExitStack() as at_end:
         rewriting.make_shuffle_folders(graph, at_end)
-        calls = _GraphCalls(client, keywords)
+        progress, on_page = GraphProgress(graph), client.calls.channel.answers.maps
+        calls = _GraphCalls(client, keywords, progress)
+        at_end.enter_context(progress.shown(bool(keywords.get("progress"))))
+        on_page[id(progress)] = progress
+        at_end.callback(on_page.pop, id(progress), None)
         at_end.callback(calls.cancel)
         take = _kept if _is_persist() else _value
         return _nested(keys, {key: take(key, source) for key, source in calls.run(graph, wanted).items()})
@@ -108,11 +113,12 @@ def _needs_call(value: Any, is_shared: bool) -> bool:
 class _GraphCalls:
     """The calls for one graph."""
 
-    def __init__(self, client: Session, keywords: Mapping[str, Any]) -> None:
+    def __init__(self, client: Session, keywords: Mapping[str, Any], progress: GraphProgress) -> None:
         from dask import _task_spec
 
         self._dask: Any = _task_spec
         self._client = client
+        self._progress = progress
         changes: Any = {name: keywords[name] for name in OPTIONS if name in keywords}
         self._options_to_append = DEFAULTS.changed(changes)
         """For tasks that append to a file. A second attempt would append the same data again."""
@@ -128,6 +134,8 @@ class _GraphCalls:
         """The arguments of the next calls of `_batch_function`. They share a message."""
         self._batch_function: RemoteFunction[..., Any] | None = None
         self._open: dict[Future[Any], Key] = {}
+        self._aliases: dict[Future[Any], list[Key]] = {}
+        """The further keys of open calls."""
         self._open_bytes = 0
         self._ended = queue.SimpleQueue[Future[Any]]()
 
@@ -164,6 +172,15 @@ class _GraphCalls:
             sources[key] = node
         else:
             self._add_task(key, node)
+            return
+        self._count_with(key, sources[key])
+
+    def _count_with(self, key: Key, source: Any) -> None:
+        """Let a node without a call of its own end together with its source."""
+        if isinstance(source, Future) and source in self._open:
+            self._aliases.setdefault(source, []).append(key)
+        else:
+            self._progress.on_ended(key)
 
     def _add_task(self, key: Key, node: Any) -> None:
         futures, values = {}, {}
@@ -182,6 +199,7 @@ class _GraphCalls:
             ) from error
         if task.locks and type(node) is self._dask.DataNode:  # the tasks that use it need the locks
             self._sources[key] = node
+            self._progress.on_ended(key)
         elif task.locks and (pieces := rewriting.unfused(key, node)):
             for piece in pieces:
                 self._add(piece, pieces[piece], is_shared=False)
@@ -253,3 +271,5 @@ class _GraphCalls:
                 with contextlib.suppress(Exception):  # the error's class may be frozen
                     add_note(error, f"Dask's task {key!r} has failed")
                 raise error
+            for each in (key, *self._aliases.pop(future, ())):
+                self._progress.on_ended(each)
