@@ -75,6 +75,7 @@ def test_persisted_parts_stay_on_their_machine_until_they_are_dropped(client, tm
     assert (
         ones.sum().compute(scheduler="threads") == pickle.loads(pickle.dumps(ones)).sum().compute() == 200_000
     )
+    da.assert_eq(ones, np.ones(200_000), scheduler=client)
     assert (tmp_path / "attempts").read_text() == "++++"
     del ones, again, futures
     gc.collect()

@@ -1,5 +1,5 @@
 """Runs the graphs of Dask's collections as calls.
 
-Executors import these modules, too. So the modules import Dask only when a graph is given, and never import
-the packages whose objects they look for.
+Dask is optional, so these modules import it only when a graph is given. The program never imports
+the packages whose objects they look for, such as xarray.
 """

@@ -84,10 +84,10 @@ def _value(key: Key, source: Any) -> Any:
 
 def _kept(key: Key, source: Any) -> Any:
     """Return what a persisted collection has for a part. A small result has come to the program already."""
-    from dask._task_spec import Task
+    from ray_sched.client.graphs.kept_task import KeptTask
 
     if isinstance(source, Future) and source.large is not None:
-        return Task(key, KeptPart(source))
+        return KeptTask(key, KeptPart(source))
     return _value(key, source)
 
 

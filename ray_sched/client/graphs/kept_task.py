@@ -1,0 +1,17 @@
+"""The node for a large part of a persisted collection. Import this module only when Dask is in use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dask._task_spec import Task
+
+
+class KeptTask(Task):
+    """A task whose function is a `KeptPart`."""
+
+    __slots__ = ()
+
+    def result(self) -> Any:
+        """Return the part. Code such as Dask's `assert_eq` expects values or futures in such a graph."""
+        return self.func()
