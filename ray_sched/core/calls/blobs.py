@@ -44,6 +44,8 @@ STORED_S: Final = 30 * 86_400
 """The store removes a blob after this time, if the Ingress has failed to."""
 MAX_ORIGINS: Final = 3
 MAX_MAKERS: Final = 10_000
+MAKERS_S: Final = 60.0
+"""After this time without blobs, no function counts as one that makes them."""
 AWAY_S: Final = 5.0
 """A machine counts as gone after this time without executors. Its only one may be restarting."""
 REPEAT_S: Final = 2.0
@@ -171,7 +173,8 @@ class Blobs:
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
         self._makers: set[str] = set()
-        """The functions that have made blobs since there were none, whatever their code was."""
+        """The functions that have made blobs lately, whatever their code was."""
+        self._had_blobs_at = -math.inf
 
     # --- the life of a blob ---
 
@@ -183,6 +186,7 @@ class Blobs:
         if len(self._makers) >= MAX_MAKERS:
             self._makers.clear()
         self._makers.add(call.header.name.partition(GENERATED_MARK)[0])
+        self._had_blobs_at = now
         for ip in ref.machines:
             self.copy_to(blob, ip, now)
             if self.machines[ip].sessions and not self.machines[ip].stays:
@@ -201,8 +205,6 @@ class Blobs:
     def remove(self, call: Call) -> None:
         if (blob := self.of.pop(call, None)) is not None:
             self._remove(blob)
-            if not self.of:
-                self._makers.clear()
         if call in self.copies:
             self._end_write(self.copies[call], "its result was removed")
 
@@ -449,6 +451,10 @@ class Blobs:
 
     def tick(self, now: float) -> None:
         self._expire(now)
+        if self.of:
+            self._had_blobs_at = now
+        elif now - self._had_blobs_at >= MAKERS_S:
+            self._makers.clear()
         for ip, machine in [*self.machines.items()]:
             if not machine.sessions and now >= machine.until:
                 for blob in [*machine.blobs]:

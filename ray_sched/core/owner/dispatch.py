@@ -402,9 +402,9 @@ class Dispatcher:
         if not executor.reports:
             self._hand_over_call(queue, call, executor, now)
             return True
-        is_alone = (
-            is_producer or request.references or (call.inputs and queue not in self.waiting.lanes[kind])
-        )
+        is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
+        if is_producer:  # it fills the executor, or a slow round trip would let many pass unchecked
+            is_alone, run_us = True, max(run_us, executors.room_us(executor))
         most = 1 if is_alone else self._choice.share_of(executor, run_us, self.waiting.count)
         calls = self.waiting.take(queue, call, most)
         self._send_runs(calls, functions, executor, now)

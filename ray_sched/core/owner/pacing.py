@@ -111,7 +111,8 @@ class Pacing:
         """Take a producer out of its queue if it has to wait, and return whether it has."""
         line, _ = self._places.get(producer, (None, None))
         if line is None:
-            if not self._join_line(producer, now):
+            has_had_its_turn = producer.sent_at() is not None
+            if has_had_its_turn or not self._join_line(producer, now):
                 return False
         elif line.is_overdue or (found := self._backlog_before(self._next_consumers(producer))) is None:
             return False

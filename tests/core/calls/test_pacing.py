@@ -16,6 +16,7 @@ from ray_sched.core.owner.pacing import PATIENCE_S, UNBLOCKED_S
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import QueueFullError
 from ray_sched.ingress.call_reports import one_call
+from ray_sched.wire import calls_pb2 as pb
 from tests.core.group import ids
 from tests.core.pipelines import SIZE, Pipelines, ip
 
@@ -175,6 +176,26 @@ def test_producers_wait_for_a_slow_first_part_too() -> None:
     fold(group)
     group.run()
     assert group.peak <= FEW
+
+
+def test_a_slow_round_trip_does_not_let_many_producers_pass() -> None:
+    group = Graphs(1)
+    fold(group)
+    group.table.set_run_time("load", 1000)
+    group.table.set_run_time("step", 1000)
+    for executor in group.table.executors.values():
+        executor.round_trip_us, executor.was_idle = 100_000, False
+    group.finish_large(group.runs[0])
+    assert 1 <= sum(run.function == "load" for run in group.nodes[0].open) <= 2
+
+
+def test_a_producer_that_its_executor_returns_does_not_wait_behind_later_ones() -> None:
+    group = Graphs()
+    group.stuck |= {"load 0", "load 1"}
+    fold(group)
+    group.run()
+    assert group.held
+    assert ids(group.end(group.runs[1], pb.Outcome.RETURNED))[:1] == ["load 1"]
 
 
 def needs_all(group: Graphs) -> None:
