@@ -1,0 +1,34 @@
+"""A slow step behind many quick loads holds few of their results at once."""
+
+import glob
+import time
+
+import numpy as np
+import pytest
+
+import ray_sched
+from tests.programs.conftest import HOST
+from tests.programs.test_pipelines import results_here
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+PARTS = 80
+
+
+def test_a_fold_holds_at_most_a_quarter_of_its_parts(group):
+    pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
+
+    def load(index):
+        return np.full(600_000, index)
+
+    def step(most, part):
+        time.sleep(0.03)
+        return max(most, len(glob.glob(pattern)))
+
+    eventually(lambda: not results_here(), "the results of earlier tests are freed")
+    with ray_sched.connect(group) as client:
+        most = 0
+        for index in range(PARTS):
+            most = client.submit(step, most, client.submit(load, index))
+        assert 0 < most.result() <= PARTS // 4
