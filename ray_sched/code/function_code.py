@@ -60,23 +60,7 @@ def build_function(
     program = sources.current()
     process_objects.watch()
     try:
-        # Protocol 5 does not copy arrays.
-        has_array = any(
-            type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.values
-        )
-        file = None if large is None else Pieces(large)
-        on_buffer = file.on_buffer if file and has_array else None
-        sent = variables.pickle_variables(captured, large)
-        references = variables.references_of(captured, sent)
-        code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)
-        if named or sent or large:
-            value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
-            value.data_bytes = sum(len(piece.content) for piece in large or ())
-            value.setup = _setup_by_name(body)
-            if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
-                value.body = _with_code(body, name)
-        else:
-            value = cb.Value(body=code)
+        value = _pickled(body, name, captured, large)
         names = {} if expires else names_in(annotated or body)
         signature = "" if expires else signature_of(body, names)
         value.annotation_names.update(_pickles_of(names))
@@ -103,6 +87,28 @@ def build_function(
     process_objects.warn(name)
     message.body = body
     return message
+
+
+def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:
+    """Return a function with its variables. Raises what pickling them raises."""
+    # Protocol 5 does not copy arrays.
+    has_array = any(
+        type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.values
+    )
+    file = None if large is None else Pieces(large)
+    on_buffer = file.on_buffer if file and has_array else None
+    sent = variables.pickle_variables(captured, large)
+    references = variables.references_of(captured, sent)
+    code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)
+    if named or sent or large:
+        value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
+        value.data_bytes = sum(len(piece.content) for piece in large or ())
+        value.setup = _setup_by_name(body)
+        if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
+            value.body = _with_code(body, name)
+    else:
+        value = cb.Value(body=code)
+    return value
 
 
 def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:

@@ -14,21 +14,18 @@ One commit is under way at a time, and has all that has changed since the one be
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import keys
 from ray_sched.core.calls.call import Call, Header, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.calls.states import (
     FORGET,
     GONE,
-    MARKS,
     SEND,
     SENT,
     SHELVE,
@@ -37,17 +34,14 @@ from ray_sched.core.calls.states import (
     Forgotten,
     HandedOver,
     Paused,
-    Queued,
     Sent,
 )
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
+from ray_sched.core.jobs.row_states import RowState, end_of, failures_of, is_as_accepted, longest_pause_s
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.owner.attempts import (
-    NO_EXECUTOR_PAUSE_S,
-    asked_pause_s,
-    longest_job_pause_s,
     naming_pause,
 )
 from ray_sched.core.owner.owner import CallOwner
@@ -72,21 +66,8 @@ RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
 """The pause of a call whose start could not be written."""
-MAX_ANSWER_BYTES: Final = 1 << 20
-"""Of an error, or of a result that the store lacks, in a row."""
 INTERRUPTED: Final = "the group ended while this call ran"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
-
-
-class _Progress(NamedTuple):
-    """The fields of a row that depend on its call's state. Times are monotonic."""
-
-    state: str
-    attempts: int
-    error: str
-    answer: bytes = b""
-    ended_at: float = 0.0
-    due_at: float | None = None
 
 
 class Ledger:
@@ -279,8 +260,8 @@ class Ledger:
     def _row_of(self, call: Call) -> Row:
         header, offset = call.header, self.owner.sessions.unix_offset_s
         state = call.state
-        end = _end_of(call, state) if isinstance(state, Ended) and not call.is_provisional else None
-        progress = end or self._progress_of(call)
+        end = end_of(call, state) if isinstance(state, Ended) and not call.is_provisional else None
+        progress = end or self._state_of(call)
         ended_at = offset + end.ended_at if end else 0.0
         sent_at = call.sent_at() if progress.attempts else None
         may_run = progress.state == states.FAILED or not end
@@ -307,15 +288,15 @@ class Ledger:
             arguments=call.arguments if may_run else b"",
         )
 
-    def _progress_of(self, call: Call) -> _Progress:
+    def _state_of(self, call: Call) -> RowState:
         """Return what the row of an open call says."""
         if self.owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
-            return _Progress(states.RUNNING, call.failures + 1, call.last_error)
+            return RowState(states.RUNNING, call.failures + 1, call.last_error)
         state = call.state
         if not isinstance(state, Paused) or state.until <= call.changed_at:
-            return _Progress(states.WAITING, call.failures, call.last_error)
+            return RowState(states.WAITING, call.failures, call.last_error)
         answer = naming_pause(state.until - call.changed_at) if call.failures else b""
-        return _Progress(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
+        return RowState(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
 
     def _kept_s(self, header: Header, state: str) -> float:
         config = self._config
@@ -457,16 +438,16 @@ class Ledger:
         if row.ended_at:
             ended = Ended(_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
             result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
-            self._table.load_ended(call, _failures_of(row), ended, result, row.ended_at - offset, now)
+            self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
         else:
-            self._table.load_paused(call, _failures_of(row), self._pause_of(row, header, now), now)
+            self._table.load_paused(call, failures_of(row), self._pause_of(row, header, now), now)
         if self._has_key(row, now) and not self._keys.is_taken(header):
             self._keys.add(call, now)
         return call
 
     def _pause_of(self, row: Row, header: Header, now: float) -> Paused:
         until = min(row.due_at - self.unix_s(0.0), now + longest_pause_s(row, header))
-        return Paused(until, row.error if _failures_of(row) else None)
+        return Paused(until, row.error if failures_of(row) else None)
 
     def _load_due(self, now: float) -> None:
         owner, most = self.owner, min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
@@ -546,7 +527,7 @@ class Ledger:
                 if row is None and not call.header.fields.schedule:  # its caller has no reply yet
                     self._new.add(call)
                     self.unconfirmed.add(call)
-                if row is None or not _is_as_accepted(call, row):
+                if row is None or not is_as_accepted(call, row):
                     changed[call] = None
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
@@ -573,37 +554,3 @@ class Ledger:
             self._recall([row], now)
             yield 1
         self._load_due(now)
-
-
-def longest_pause_s(row: Row, header: Header) -> float:
-    """Return how long a call can have to wait for a time. If its row says more, the clock was set back."""
-    if row.attempts:
-        named_s = asked_pause_s(row.answer)  # rows of earlier versions name none
-        return max(named_s or longest_job_pause_s(row.attempts), NO_EXECUTOR_PAUSE_S)
-    return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
-
-
-def _is_as_accepted(call: Call, row: Row) -> bool:
-    """Return whether a call has only waited for an executor so far, and its row says so."""
-    is_untouched = isinstance(call.state, Queued) and call.latest is None and not call.inputs
-    return is_untouched and row.state == states.WAITING and row.header == call.header.raw
-
-
-def _failures_of(row: Row) -> int:
-    return max(0, row.attempts - (row.state != states.WAITING))
-
-
-def _end_of(call: Call, ended: Ended) -> _Progress:
-    """Return what the row of an ended call says."""
-    history = [each for each in call.history() if each.event not in (STORE, *MARKS)]
-    was_sent = len(history) > 1 and history[1].event == SEND
-    has_not_begun = ended.kind in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED) or keys.has_failed_with_input(
-        call
-    )
-    has_run = was_sent or not has_not_begun
-    answer = call.answer if answer_forms.is_result(call.answer) else b""
-    if len(answer) > MAX_ANSWER_BYTES or answer_forms.is_blob(call.answer):
-        answer = failure(ended.error) if ended.error else NOT_IN_STORE
-    state = states.STATE_AFTER.get(ended.kind, states.FAILED)
-    ended_at = history[0].at if history else call.changed_at
-    return _Progress(state, call.failures + has_run, ended.error, answer, ended_at)

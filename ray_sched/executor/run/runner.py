@@ -119,22 +119,12 @@ class Runner:
     def _results(self, run: Run, running: RunningFunction) -> list[Any]:
         """Return the function's result for each request, or a `Failed`."""
         first = run.requests[0]
-        header, name = first.header, first.function
+        header = first.header
         try:
-            try:
-                function = self._functions.get(header.pin or name, header.codes[first.position], header.body)
-                library = self._functions.library_of(header.pin or name)
-            except FunctionNotFoundError as error:
-                raise NotRegisteredError(str(error)) from error
+            function, library = self._load_function(first)
             if run.batched and not _takes_batches(function, first):  # it was registered again without them
                 return [self._results(Run((request,), False), running)[0] for request in run.requests]
-            is_async = not header.dag and getattr(function, "is_async", False)
-            if (
-                self._async_calls.all
-                and not is_async
-                and _may_wait(first)
-                and not self._async_calls.admits(name)
-            ):
+            if self._async_calls.all and self._waits_for_async_calls(first, function):
                 raise KeysMissingError(())
             prepared = self._arguments.read(run, not run.batched and not is_plain(function))
             if run.batched or header.as_json:
@@ -146,30 +136,52 @@ class Runner:
                 self._on_start(request)
         self._prints.set_level(header.prints)
         if run.batched:
-            with self._unlocked:
-                if self._shows_arguments:
-                    for request, each in zip(run.requests, prepared, strict=True):
-                        self._prints.note_arguments(
-                            request, "" if isinstance(each, Failed) else in_short(*each)
-                        )
-                return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
-        if isinstance(prepared[0], Failed):
+            return self._results_of_batch(run, function, library, prepared)
+        return [self._result_of_call(first, function, library, prepared[0])]
+
+    def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
+        """Return a request's function, and its library."""
+        header = request.header
+        name = header.pin or request.function
+        try:
+            function = self._functions.get(name, header.codes[request.position], header.body)
+            return function, self._functions.library_of(name)
+        except FunctionNotFoundError as error:
+            raise NotRegisteredError(str(error)) from error
+
+    def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
+        may_wait = not _runs_in_loop(request, function) and _may_wait(request)
+        return may_wait and not self._async_calls.admits(request.function)
+
+    def _results_of_batch(
+        self, run: Run, function: Callable[..., Any], library: object, prepared: list[Prepared]
+    ) -> list[Any]:
+        with self._unlocked:
+            for request, each in zip(run.requests, prepared, strict=True):
+                if self._shows_arguments and not isinstance(each, Failed):
+                    self._prints.note_arguments(request, in_short(*each))
+            return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
+
+    def _result_of_call(
+        self, request: RunRequest, function: Callable[..., Any], library: object, prepared: Prepared
+    ) -> Any:
+        if isinstance(prepared, Failed):
             return prepared
-        arguments, keywords = prepared[0]
+        (arguments, keywords), traceparent = prepared, request.header.traceparent
         with self._unlocked:
             if self._shows_arguments:
-                self._prints.note_arguments(first, in_short(arguments, keywords))
-            if header.traceparent and not is_async:
-                with spans.of_run(name, header.traceparent, first.is_first) as on_error:
-                    result = self._call(first, function, library, arguments, keywords)
+                self._prints.note_arguments(request, in_short(arguments, keywords))
+            if traceparent and not _runs_in_loop(request, function):
+                with spans.of_run(request.function, traceparent, request.is_first) as on_error:
+                    result = self._call(request, function, library, arguments, keywords)
                     if on_error and type(result) is Failed:
                         on_error(result.error)
             else:
-                result = self._call(first, function, library, arguments, keywords)
+                result = self._call(request, function, library, arguments, keywords)
         if type(result) is CoroutineType:
-            self._async_calls.start(first, result, partial(self._end_async, first, time.monotonic()))
-            return [_STARTED]
-        return [result]
+            self._async_calls.start(request, result, partial(self._end_async, request, time.monotonic()))
+            return _STARTED
+        return result
 
     def _convert(
         self, run: Run, running: RunningFunction, function: Callable[..., Any], prepared: list[Prepared]
@@ -255,6 +267,10 @@ async def _awaited(unfinished: Any) -> Any:
 def _takes_batches(function: Callable[..., Any], request: RunRequest) -> bool:
     served = served_of(function)
     return request.owner is None or request.header.batching or bool(served and served.settings.batch_size)
+
+
+def _runs_in_loop(request: RunRequest, function: Callable[..., Any]) -> bool:
+    return not request.header.dag and getattr(function, "is_async", False)
 
 
 def _may_wait(request: RunRequest) -> bool:
