@@ -277,7 +277,10 @@ def test_a_fault_of_the_caller_gets_no_further_attempt(http: Http) -> None:
         raise ray_sched.HttpError(status, "no such order")
 
     name, ingress = http.register(refuse), http.bench.ingress
-    runs = [http.send(name, as_json(each)) for each in (404, 503, "a", 200)]
+    runs = []
+    for status in 404, 503, "a", 200:
+        runs.append(http.send(name, as_json(status)))
+        ingress.outcome(runs[-1])  # an executor returns the runs that wait behind a slow one
     assert [http.answer(run)[0] for run in runs] == [404, 503, 422, 500]
     assert http.answer(runs[0]) == (404, "no such order")
     kinds = [ingress.outcome(run).kind for run in runs[:3]]
