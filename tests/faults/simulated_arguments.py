@@ -63,7 +63,9 @@ def are_readable(request: RunRequest, work: Work, world: World, is_near: bool) -
         world.store.expire()
         is_there = world.store.values.get(value.blob.key) == work.token.encode()
         is_wanted = _is_wanted(request, value.blob.key, world)
-        require(is_there or not is_wanted, "a stored argument stays for its call", work)
+        # Only a job's arguments are synced. The program of another call sends them again.
+        may_be_lost = world.seen["the head's machine fails"] and not request.header.is_for_job
+        require(is_there or not is_wanted or may_be_lost, "a stored argument stays for its call", work)
         return is_there
     return True
 

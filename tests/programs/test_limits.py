@@ -61,7 +61,7 @@ def test_bad_limits_are_refused_in_words(client):
     client.limit("known", concurrency=1)
     with pytest.raises(NoSuchLimitError, match=r"These exist:.*'known'"):
         client.function(abs).options(limit="unknown")(1).result()
-    for settings in ({}, {"concurrency": 0}, {"concurrency": 1.5}, {"rate": "100/day"}, {"rate": 100}):
+    for settings in ({}, {"concurrency": 0}, {"concurrency": 1.5}, {"rate": "100/week"}, {"rate": 100}):
         with pytest.raises(BadMessageError, match="give"):
             client.limit("bad", **settings)
 
