@@ -47,7 +47,7 @@ def test_an_executor_reports_its_start(bench: Bench) -> None:
     assert status.origin.startswith(f"tcp://{bench.ip}:")
     status.ClearField("origin")
     assert status == internal.ThreadStatus(
-        ip=bench.ip, tid=3, running=True, type=internal.GPU, pid=os.getpid()
+        ip=bench.ip, tid=3, running=True, type=internal.GPU, pid=os.getpid(), reads_stored_arguments=True
     )
 
 
