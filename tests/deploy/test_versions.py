@@ -92,7 +92,7 @@ def test_the_lowest_versions_that_are_tested_are_the_lower_bounds() -> None:
 @pytest.mark.parametrize("lock", LOCKS, ids=lambda lock: lock.stem)
 def test_a_lock_file_has_hashes_and_names_no_index(lock: Path) -> None:
     text = lock.read_text()
-    assert "://" not in text and "index" not in text
+    assert "://" not in text and not re.search(r"\bindex", text)  # ndindex is a package
     packages = re.split(r"^(?=[\w-]+==)", text, flags=re.MULTILINE)[1:]
     assert packages
     assert all("--hash=sha256:" in package for package in packages)

@@ -179,8 +179,14 @@ def test_status_shows_use_and_queue(client, tmp_path):
     client.function(abs).options(limit="shown")(1)
     large = client.submit(bytes, 2_000_000)
     large.exception()
+    rows = []
+
+    def has_limits():  # `status` leaves out an actor that is slow to answer
+        rows[:] = [line.split() for line in run("status", "--host", HOST).stdout.splitlines()]
+        return ["LIMIT", "IN", "USE", "WAITING"] in rows
+
     try:
-        rows = [line.split() for line in run("status", "--host", HOST).stdout.splitlines()]
+        eventually(has_limits, "the Ingress answers")
     finally:
         (tmp_path / "go").touch()
     assert ["shown", "1", "of", "1", "at", "once", "1"] in rows

@@ -6,7 +6,6 @@ failure does, whatever is killed and when. It has no `on_failure` itself, so the
 
 from __future__ import annotations
 
-import pickle
 from typing import Final
 
 from ray_sched.core.jobs.rows import WAITING, Row, listed_job
@@ -14,8 +13,10 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _NOT_INHERITED: Final = "on_failure", "key", "delay_s", "at_unix_s"
-_MAKE_JOB: Final = pickle.PROTO + b"\x04" + pickle.GLOBAL + b"ray_sched.client.jobs\nunpickle_job\n"
+_MAKE_JOB: Final = b"\x80\x04cray_sched.client.jobs\nunpickle_job\n"
 """The start of a pickle. It is written by hand, because the class `Job` belongs to the client."""
+_BYTES, _CALL_AND_STOP = b"B", b"\x85R."
+"""Opcodes of pickles: BINBYTES; TUPLE1, REDUCE and STOP."""
 
 
 def failure_job(failed: Row, handler: pb.FailureHandler) -> Row:
@@ -50,5 +51,5 @@ def failure_job(failed: Row, handler: pb.FailureHandler) -> Row:
 
 def _pickled(row: Row) -> bytes:
     message = listed_job(row).SerializeToString()
-    argument = pickle.BINBYTES + len(message).to_bytes(4, "little") + message
-    return _MAKE_JOB + argument + pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
+    argument = _BYTES + len(message).to_bytes(4, "little") + message
+    return _MAKE_JOB + argument + _CALL_AND_STOP
