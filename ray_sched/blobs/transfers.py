@@ -26,6 +26,10 @@ from typing import Final
 
 import zmq
 
+# It keeps the memory of messages that are sent without a copy, and lets go of it at the exit. Imported now,
+# it does that after the exit handlers of clients, during which a server still sends.
+import zmq.utils.garbage
+
 from ray_sched.blobs import shared_files
 from ray_sched.errors import BadMessageError
 from ray_sched.wire.curve import Authenticator, Keys

@@ -14,7 +14,16 @@ import sys, time
 import numpy as np
 import ray_sched
 from ray_sched.blobs.transfers import BlobServer
+from ray_sched.client.in_flight.leaving import Leaving
 
+
+def checked_leave(self, leave=Leaving.leave, **options):
+    if sent:  # without this thread of pyzmq, the memory of a transfer is freed while it is sent
+        assert sys.modules["zmq.utils.garbage"].gc.is_alive()
+    leave(self, **options)
+
+
+Leaving.leave = checked_leave
 sent, serve = [], BlobServer._serve
 BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
 client, array = ray_sched.connect(sys.argv[1]), np.random.default_rng().random(1_000_000)
@@ -74,6 +83,6 @@ def test_an_array_travels_once_and_calls_outlive_its_file(group, tmp_path, place
         pytest.skip("this user cannot create mount namespaces")
     command = [*place, sys.executable, "-c", PROGRAM, group, tmp_path.name]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.stdout == f"{transfers}\n", done.stderr
+    assert (done.stdout, done.returncode, done.stderr) == (f"{transfers}\n", 0, "")
     with ray_sched.connect(group) as client:
         eventually(lambda: len(client.set(tmp_path.name)) == 6, "all calls have run")

@@ -58,6 +58,7 @@ class Leaving:
                 pass
         else:
             self.leave(waits_for_room=True)
+        self._large_arguments.close()  # a transfer that is still under way would read freed memory
         self.has_left = True
 
     def _wait_for_unsent(self) -> bool:
