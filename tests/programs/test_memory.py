@@ -3,6 +3,7 @@
 import glob
 import time
 
+import dask
 import numpy as np
 import pytest
 
@@ -16,14 +17,25 @@ pytestmark = pytest.mark.cluster
 PARTS = 80
 
 
-def test_a_fold_holds_at_most_a_quarter_of_its_parts(group, tmp_path):
+def with_futures(client, load, step):
+    most = 0
+    for index in range(PARTS):
+        most = client.submit(step, most, client.submit(load, index))
+    return most.result()
+
+
+def with_dask(client, load, step):
+    most = 0
+    for index in range(PARTS):
+        most = dask.delayed(step)(most, dask.delayed(load)(index))
+    return most.compute(scheduler=client)
+
+
+@pytest.mark.parametrize("fold", [with_futures, with_dask])
+def test_a_fold_holds_at_most_a_quarter_of_its_parts(group, fold):
     pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
 
-    def wait():  # the rule knows only the steps that the group has got
-        while not (tmp_path / "go").exists():
-            time.sleep(0.01)
-
-    def load(index, _):
+    def load(index):
         return np.full(600_000, index)
 
     def step(most, part):
@@ -32,9 +44,4 @@ def test_a_fold_holds_at_most_a_quarter_of_its_parts(group, tmp_path):
 
     eventually(lambda: not results_here(), "the results of earlier tests are freed")
     with ray_sched.connect(group) as client:
-        most, gate = 0, client.submit(wait)
-        for index in range(PARTS):
-            most = client.submit(step, most, client.submit(load, index, gate))
-        assert not most.running()  # the answer comes when the group has all calls
-        (tmp_path / "go").touch()
-        assert 0 < most.result() <= PARTS // 4
+        assert 0 < fold(client, load, step) <= PARTS // 4

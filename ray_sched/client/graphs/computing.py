@@ -38,6 +38,9 @@ OPTIONS: Final = tuple(options_in(Where.DASK))
 AFTER_LOSSES: Final = DEFAULTS.changed({"retries": 3, "retry_on": ()})
 """The options without `retries`: a task is repeated if its executor or its result is lost."""
 MAX_OPEN_CALLS: Final = 4096
+REFILL_AT: Final = 0.75
+"""The share of these at which the client goes on. If it made one call for each that ends, the scheduler would
+get producers long before their consumers, and could not hold them back."""
 MAX_OPEN_BYTES: Final = 1 << 28
 """Of the arguments of open calls."""
 SMALL_TASK_BYTES: Final = 1000
@@ -231,7 +234,8 @@ class _GraphCalls:
             future.add_done_callback(self._ended.put)
             if future.locks:
                 future.check_wait()
-        self._take_ended(MAX_OPEN_CALLS)
+        is_full = len(self._open) > MAX_OPEN_CALLS
+        self._take_ended(int(REFILL_AT * MAX_OPEN_CALLS) if is_full else MAX_OPEN_CALLS)
 
     def _function(self, key: Key, task: PickledTask) -> RemoteFunction[..., Any]:
         from dask.utils import key_split

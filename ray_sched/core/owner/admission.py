@@ -143,14 +143,16 @@ class Admission:
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if self._inputs.is_due or (self._pacing.lines and self._pacing.is_due):
+        if self._inputs.is_due:
             return -math.inf
-        return min(self._pauses.due_at, self._rules.due_at)
+        return min(self._pauses.due_at, self._rules.due_at, self._pacing.due_at)
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
         if self._pacing.lines:
             self._pacing.release_due(now)
+        if early := self._pacing.take_early(now):
+            self._admit_in_front(early, now)
         for call in self._inputs.take_due(SLICE):
             if isinstance(call.state, NeedsInputs):
                 self.admit(call, now)
@@ -162,6 +164,13 @@ class Admission:
         for call, depth in self._rules.take_too_shallow():
             if isinstance(call.state, (Queued, Held)) and call.header.depth < depth:
                 self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+
+    def _admit_in_front(self, calls: list[Call], now: float) -> None:
+        """Admit calls in their order. A limit has no front, so those with one go to its end."""
+        with_limit = [call for call in calls if call.header.is_ruled]
+        others = [call for call in calls if not call.header.is_ruled]
+        for call in [*with_limit, *reversed(others)]:
+            self.admit(call, now, first=True)
 
     def _on_time(self, call: Call, now: float) -> None:
         if isinstance(call.state, Paused):

@@ -376,7 +376,7 @@ class Dispatcher:
     def _send(self, queue: CallQueue, call: Call, executor: Executor | None, now: float) -> bool:
         """Send a call, and those behind it that fit. Returns False if the policy refuses all executors."""
         header, executors, kind = call.header, self._executors, queue.kind
-        is_producer = bool(call.holders) and self._pacing.is_producer(call)
+        is_producer = self._pacing.needs_check(call, now)
         if is_producer and self._pacing.hold(call, self.waiting, now):
             return True
         functions: tuple[str, ...] = (header.name,)

@@ -5,6 +5,9 @@ result. A *backlog* is the large results that wait behind a running call: for th
 after the other, or for further calls of its function. A producer waits if a full backlog is in front of one
 of its next consumers.
 
+A program makes a call before its consumers. So while a client has a full backlog, its new calls that may be
+producers are *early*: they wait a moment for their consumers to arrive.
+
 This cannot stop a graph, because a backlog needs no further producer, and ends with its running call. These
 cause no backlog:
 
@@ -18,10 +21,11 @@ when that call takes unusually long. After a restart, all producers are queued a
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
@@ -40,6 +44,8 @@ NEXT_CONSUMERS: Final = 6
 """So many of the calls that follow a producer are looked at. Those further on join it with unrelated work."""
 MAX_FOLLOWED: Final = 2000
 """Dependencies that one search follows."""
+EARLY_S: Final = 0.05
+"""The age up to which a call is early."""
 PATIENCE_S: Final = 30.0
 """The least time after which a running call takes unusually long."""
 UNBLOCKED_S: Final = 5.0
@@ -75,6 +81,14 @@ class ProducerLine:
     """The longest run of a reader so far."""
 
 
+class EarlyCalls(NamedTuple):
+    """The early calls of one client. They go back to the queue together, and so keep their order."""
+
+    backlog: Unread
+    until: float
+    calls: dict[Call, None]
+
+
 class Pacing:
     def __init__(
         self, config: Config, executors: ExecutorTable, sessions: Sessions, blobs: Blobs, inputs: Inputs
@@ -89,6 +103,7 @@ class Pacing:
         """The line of each producer, and its keys in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
         """The line in front of a consumer or a function, and the last producer that has joined it so."""
+        self._early: dict[CallerId, EarlyCalls] = {}
         self._ready: dict[Function, dict[Call, None]] = {}
         """Calls that have got their large inputs. Some may have started since."""
 
@@ -99,34 +114,57 @@ class Pacing:
         if self._blobs.of and any(self._large_inputs(call)):
             self._ready.setdefault(_function_of(call), {})[call] = None
 
-    def is_producer(self, call: Call) -> bool:
+    def needs_check(self, call: Call, now: float) -> bool:
+        """Return whether a call is a producer, or may become one when its consumers have arrived."""
+        if not self._inputs.of:
+            return False
+        is_new = now < call.came_at + EARLY_S
+        return self._may_be_producer(call) if is_new else self._is_producer(call)
+
+    def _is_producer(self, call: Call) -> bool:
+        return bool(self._inputs.waiters_of(call)) and self._may_be_producer(call)
+
+    def _may_be_producer(self, call: Call) -> bool:
         """Calls that a running function or another program may wait for are no producers."""
         header = call.header
-        if not self._blobs.has_made_one(header) or not self._inputs.waiters_of(call):
+        if not self._blobs.has_made_one(header):
             return False
         is_awaited = header.depth or header.is_step or header.is_kept or header.is_stored or header.lock
         return not is_awaited and not any(self._large_inputs(call))
 
-    def hold(self, producer: Call, waiting: WaitingCalls, now: float) -> bool:
-        """Take a producer out of its queue if it has to wait, and return whether it has."""
-        line, _ = self._places.get(producer, (None, None))
+    def hold(self, call: Call, waiting: WaitingCalls, now: float) -> bool:
+        """Take a call that `needs_check` out of its queue if it has to wait, and return whether it has."""
+        line, _ = self._places.get(call, (None, None))
         if line is None:
-            has_had_its_turn = producer.sent_at() is not None
-            if has_had_its_turn or not self._join_line(producer, now):
+            has_had_its_turn = call.sent_at() is not None
+            if has_had_its_turn or not self._begin_to_wait(call, now):
                 return False
-        elif line.is_overdue or (found := self._backlog_before(self._next_consumers(producer))) is None:
+        elif line.is_overdue or (found := self._backlog_before(self._next_consumers(call))) is None:
             return False
         else:
             line.backlog, line.blocked_at, line.is_blocked = found[1], now, True
-        waiting.remove(producer)
-        self._inputs.hold(producer, now)
+        waiting.remove(call)
+        self._inputs.hold(call, now)
+        return True
+
+    def _begin_to_wait(self, call: Call, now: float) -> bool:
+        """Put a call into a line or among the early ones, if it has to wait. It overtakes no early one."""
+        until, early = call.came_at + EARLY_S, self._early.get(call.turn)
+        if now >= until:
+            return self._join_line(call, now)
+        if early is None:
+            if self._join_line(call, now):
+                return True
+            if (backlog := self._backlog_of_client(call.turn)) is None:
+                return False
+            early = self._early[call.turn] = EarlyCalls(backlog, until, {})
+        early.calls[call] = None
         return True
 
     def _join_line(self, producer: Call, now: float) -> bool:
         """Put a producer into the line in front of its consumers, or begin one if there is a full backlog."""
         consumers = self._next_consumers(producer)
-        known = (key for each in consumers for key in (each, _function_of(each)) if key in self._line_before)
-        if (key := next(known, None)) is not None:
+        if (key := self._key_of_line_before(consumers)) is not None:
             line, _ = self._line_before[key]
         elif (found := self._backlog_before(consumers)) is not None:
             key, line = found[0], ProducerLine(found[1], now)
@@ -139,13 +177,21 @@ class Pacing:
         self._line_before.update(dict.fromkeys(keys, (line, producer)))
         return True
 
+    def _key_of_line_before(self, consumers: list[Call]) -> Call | Function | None:
+        """A consumer that came after the last producer had joined its line has no key. One of the calls that
+        it waits for has."""
+        if not self._line_before:
+            return None
+        own = (key for each in consumers for key in (each, _function_of(each)))
+        keys = chain(own, _nearest(consumers, self._waiting_inputs))
+        return next((key for key in keys if key in self._line_before), None)
+
     def _next_consumers(self, producer: Call) -> list[Call]:
-        """Return the nearest calls that depend on a producer."""
-        found = [producer]
-        for call in found:
-            others = (each for each in self._inputs.waiters_of(call) if each not in found)
-            found += [*islice(others, 1 + NEXT_CONSUMERS - len(found))]
-        return found[1:]
+        return _nearest([producer], self._inputs.waiters_of)
+
+    def _waiting_inputs(self, call: Call) -> Iterator[Call]:
+        inputs = islice(self._inputs.of.get(call, ()), NEXT_CONSUMERS)
+        return filter(self._inputs.waiting.__contains__, inputs)
 
     # --- backlogs ---
 
@@ -153,8 +199,7 @@ class Pacing:
         """Return a full backlog, with the consumer or the function in front of which it is."""
         if not consumers:
             return None
-        client = consumers[0].turn
-        running = [call for call in self._sessions.sent_calls() if call.turn == client and self._runs(call)]
+        running = self._running(consumers[0].turn)
         in_steps = self._backlogs_in_steps(running)
         readers = {_function_of(call): call for call in running}
         for consumer in consumers:
@@ -165,6 +210,15 @@ class Pacing:
                 if self._is_full(backlog):
                     return _function_of(reader), backlog
         return None
+
+    def _backlog_of_client(self, client: CallerId) -> Unread | None:
+        """Return a full backlog of a client, or one for which its producers wait."""
+        if in_lines := [line.backlog for line in self.lines if line.backlog.reader.turn == client]:
+            return in_lines[0]
+        running = self._running(client)
+        readers = {_function_of(call): call for call in running}.values()
+        backlogs = chain(self._backlogs_in_steps(running).values(), map(self._backlog_of_function, readers))
+        return next(filter(self._is_full, backlogs), None)
 
     def _backlogs_in_steps(self, running: list[Call]) -> dict[Call, Unread]:
         """Follow the graph as far as it gets without a further producer. Return the largest backlog on a way
@@ -179,7 +233,7 @@ class Pacing:
                 if waiter not in backlogs or backlogs[waiter].size < backlog.size:
                     backlogs[waiter] = backlog
                 missing[waiter] = missing.get(waiter, self._inputs.waiting.get(waiter, 0)) - 1
-                if not missing[waiter] and not self.is_producer(waiter):
+                if not missing[waiter] and not self._is_producer(waiter):
                     unread = {*self._large_inputs(waiter)} - counted
                     counted |= unread
                     reached.append((waiter, backlogs[waiter].plus(unread)))
@@ -204,6 +258,9 @@ class Pacing:
     def _large_inputs(self, call: Call) -> Iterator[Blob]:
         return filter(None, map(self._blobs.of.get, self._inputs.of.get(call, ())))
 
+    def _running(self, client: CallerId) -> list[Call]:
+        return [call for call in self._sessions.sent_calls() if call.turn == client and self._runs(call)]
+
     def _runs(self, call: Call) -> bool:
         """Return whether a call is at an executor, and no function waits for nested calls there."""
         if not isinstance(call.state, Sent):
@@ -214,9 +271,17 @@ class Pacing:
     # --- when does it go on? ---
 
     @property
-    def is_due(self) -> bool:
-        """Whether `release_due` has something to do."""
-        return any(map(self._may_move, self.lines))
+    def due_at(self) -> float:
+        """When `release_due` or `take_early` has something to do."""
+        if self.lines and any(map(self._may_move, self.lines)):
+            return -math.inf
+        return min(early.until for early in self._early.values()) if self._early else math.inf
+
+    def take_early(self, now: float) -> list[Call]:
+        """Return the early calls that have to go back to the front of their queues, the oldest first."""
+        clients = [client for client, early in self._early.items() if early.until <= now]
+        calls = [call for client in clients for call in self._early.pop(client).calls]
+        return [call for call in calls if isinstance(call.state, NeedsInputs)]
 
     def release_due(self, now: float) -> None:
         """Let the next call of a line go if the reader has ended, or if the call before it has started."""
@@ -266,8 +331,19 @@ class Pacing:
 
     def backlog_for(self, call: Call) -> Unread | None:
         """Return the backlog that a call waits for, as it was last seen."""
+        if (early := self._early.get(call.turn)) is not None and call in early.calls:
+            return early.backlog
         line, _ = self._places.get(call, (None, None))
         return None if line is None else line.backlog
+
+
+def _nearest(start: list[Call], neighbours: Callable[[Call], Iterable[Call]]) -> list[Call]:
+    """Return the `NEXT_CONSUMERS` calls that are nearest to some others."""
+    found = [*start]
+    for call in found:
+        others = (each for each in neighbours(call) if each not in found)
+        found += [*islice(others, len(start) + NEXT_CONSUMERS - len(found))]
+    return found[len(start) :]
 
 
 def _function_of(call: Call) -> Function:

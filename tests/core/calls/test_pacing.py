@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +13,7 @@ import pytest
 
 from ray_sched.core.calls.states import NeedsInputs
 from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.owner.pacing import PATIENCE_S, UNBLOCKED_S
+from ray_sched.core.owner.pacing import EARLY_S, PATIENCE_S, UNBLOCKED_S
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import QueueFullError
 from ray_sched.ingress.call_reports import one_call
@@ -28,7 +29,7 @@ SECONDS = {"load": 0.01, "clean": 0.01}
 
 
 class Graphs(Pipelines):
-    """Executors on one machine, whose runs take their time. The program keeps no futures."""
+    """Executors on one machine, whose runs take their time."""
 
     def __init__(self, executors: int = 3, **settings: Any) -> None:
         super().__init__(0, **settings)
@@ -36,6 +37,8 @@ class Graphs(Pipelines):
         """The most large results that existed at once."""
         self.stuck: set[str] = set()
         """Calls whose runs do not end."""
+        self.futures: set[str] = set()
+        """Calls whose futures the program keeps for now."""
         self.seconds = dict(SECONDS)
         self._ends: list[tuple[float, int, RunRequest]] = []
         self._seen = 0
@@ -66,7 +69,7 @@ class Graphs(Pipelines):
             self.needs(f"{name} of {row[0]}", *row, name=name, **fields)
         return [f"{name} of {first}" for first in columns[0]]
 
-    def run(self, until: Callable[[], object] = lambda: False) -> float:
+    def run(self, until: Callable[[], object] = lambda: False, most_s: float = math.inf) -> float:
         """End runs in the order of their times, until none is left. Return the time that has passed."""
         began = self.now
         while not until():
@@ -75,18 +78,33 @@ class Graphs(Pipelines):
                     heapq.heappush(
                         self._ends, (self.now + self.seconds.get(run.function, 1), self._seen, run)
                     )
-            if not self._ends:
+            ends_at = self._ends[0][0] if self._ends else math.inf
+            at = min(ends_at, self.owner.pacing.due_at)
+            if at >= began + most_s:
                 break
-            at, _, run = heapq.heappop(self._ends)
             self.now = max(self.now, at)
-            self._end(run)
+            if at == ends_at:
+                self._end(heapq.heappop(self._ends)[2])
+            else:
+                self.flush()
         return self.now - began
+
+    def pause(self, seconds: float) -> None:
+        """Let the group work while the program makes no call."""
+        until = self.now + seconds
+        self.run(most_s=seconds)
+        self.now = until
+
+    def needs_later(self, seconds: float, id: str, *inputs: str, **fields: Any) -> None:
+        self.pause(seconds)
+        self.needs(id, *inputs, **fields)
 
     def _end(self, run: RunRequest) -> None:
         self.finish_large(run) if run.function in SECONDS else self.finish(run)
         self.peak = max(self.peak, len(self.owner.blobs.of))
         self.confirm()
-        self.release(run.id)
+        if run.id not in self.futures:
+            self.release(run.id)
 
     @property
     def held(self) -> list[str]:
@@ -163,6 +181,30 @@ def test_a_slow_step_holds_at_most_a_quarter_of_the_parts_and_takes_no_longer(
     group.check_done()
 
 
+@pytest.mark.parametrize("executors", [1, 3])
+@pytest.mark.parametrize("gap_s", [0.001, 0.011, 0.2])
+@pytest.mark.parametrize("functions", [["load"], ["load", "clean"]], ids=" ".join)
+@pytest.mark.parametrize("options", [{}, {"limit": "disk"}], ids=str)
+def test_a_fold_holds_few_parts_while_its_program_still_makes_the_calls(
+    executors: int, gap_s: float, functions: list[str], options: dict[str, Any]
+) -> None:
+    group, before = Graphs(executors), list[str]()
+    group.owner.rules.set_limit("disk", LimitSettings(2, 0, 0.0))
+    for index in range(40):
+        parts = [f"{name} {index}" for name in functions]
+        group.futures = {*parts, *before}
+        group.needs_later(gap_s, parts[0], name="load", **options)
+        for source, part in itertools.pairwise(parts):
+            group.needs_later(min(gap_s, 0.011), part, source, name="clean")
+        group.needs_later(min(gap_s, 0.011), f"step {index}", *before, parts[-1], name="step")
+        group.release(*parts, *before)
+        before = [f"step {index}"]
+    group.futures.clear()
+    group.run()
+    assert group.peak <= FEW
+    group.check_done()
+
+
 def test_a_backlog_below_the_setting_holds_nothing_back() -> None:
     group = Graphs(**{"scheduler.unread_bytes": PARTS * SIZE})
     fold(group)
@@ -178,15 +220,30 @@ def test_producers_wait_for_a_slow_first_part_too() -> None:
     assert group.peak <= FEW
 
 
-def test_a_slow_round_trip_does_not_let_many_producers_pass() -> None:
-    group = Graphs(1)
-    fold(group)
+def slow_round_trips(group: Graphs) -> None:
     group.table.set_run_time("load", 1000)
     group.table.set_run_time("step", 1000)
     for executor in group.table.executors.values():
         executor.round_trip_us, executor.was_idle = 100_000, False
+
+
+def test_a_slow_round_trip_does_not_let_many_producers_pass() -> None:
+    group = Graphs(1)
+    fold(group)
+    slow_round_trips(group)
     group.finish_large(group.runs[0])
     assert 1 <= sum(run.function == "load" for run in group.nodes[0].open) <= 2
+
+
+def test_a_slow_round_trip_does_not_let_many_pass_that_come_before_their_consumers() -> None:
+    group = Graphs(1)
+    group.loads("earlier ", parts=1)
+    group.run()
+    slow_round_trips(group)
+    for index in range(PARTS):
+        group.needs(f"load {index}", name="load")
+        group.needs(f"step {index}", f"load {index}", name="step")
+    assert 1 <= len(group.nodes[0].open) <= 2
 
 
 def test_a_producer_that_its_executor_returns_does_not_wait_behind_later_ones() -> None:
@@ -264,8 +321,20 @@ def test_calls_that_others_may_wait_for_are_not_held(fields: dict[str, Any]) -> 
     assert ids(group.finish(busy[0])) == ["other"]
 
 
-def test_a_call_that_only_its_future_waits_for_is_not_held() -> None:
-    assert ids(stuck_fold().needs("single", name="load")) == ["single"]
+def test_a_call_that_only_its_future_waits_for_is_held_only_for_a_moment() -> None:
+    group = stuck_fold()
+    assert not group.needs("single", name="load")
+    report = one_call(group.owner, "single", group.now)
+    assert report is not None and report.waits_for.startswith("memory: ")
+    assert ids(group.later(EARLY_S)) == ["single"]
+
+
+def test_a_new_call_does_not_wait_for_consumers_without_a_backlog() -> None:
+    group = Graphs()
+    group.stuck.add("step 0")
+    group.fold(group.loads(parts=3))
+    group.run()
+    assert ids(group.needs("single", name="load")) == ["single"]
 
 
 def test_producers_go_on_while_the_reader_waits_for_nested_calls() -> None:
