@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import gc
+import math
 import warnings
 import weakref
 from datetime import datetime
@@ -13,6 +14,7 @@ import pytest
 
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.in_flight import finding
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
@@ -45,7 +47,10 @@ def test_the_client_keeps_nothing_of_a_job(ingress: FakeIngress, mail: Any) -> N
     assert not ingress.client.calls.table.unfinished
 
 
-def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(ingress: FakeIngress, mail: Any) -> None:
+def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
+    ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(finding, "FRESH_S", 0.0)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not ingress.lookups
     assert not concurrent.futures.wait([job], 0).done
@@ -56,7 +61,41 @@ def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(ingress: FakeIn
     assert job.result(WAIT_S) == twin.result(WAIT_S) == "sent"
 
 
-def test_a_job_that_ended_long_ago_is_done_at_once(ingress: FakeIngress, mail: Any, kvs: KvsClient) -> None:
+def test_a_new_job_needs_no_request_for_its_result(
+    ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(finding, "FRESH_S", math.inf)
+    ingress.client.calls.channel.confirm(WAIT_S)
+    job, call = mail.enqueue(17), ingress.next_call()
+    assert not concurrent.futures.wait([job], 0).done
+    ingress.send_result(call, dumps("sent"))
+    assert job.result(WAIT_S) == "sent"
+    ingress.client.calls.channel.confirm(WAIT_S)  # its reply follows that to any earlier request
+    assert not ingress.lookups
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
+    ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    monkeypatch.setattr(finding, "FRESH_S", math.inf)
+    channel = ingress.client.calls.channel
+    channel.confirm(WAIT_S)
+    job, call, changes = mail.enqueue(17), ingress.next_call(), channel.answers.changes
+    if restarts:
+        ingress.restart()
+        channel.confirm(WAIT_S)
+    else:
+        ingress.send_result(call, dumps("sent"))
+    eventually(lambda: channel.answers.changes > changes)
+    concurrent.futures.wait([job], 0)
+    eventually(lambda: [[*lookup.names] for lookup in ingress.lookups] == [[job.id]])
+
+
+def test_a_job_that_ended_long_ago_is_done_at_once(
+    ingress: FakeIngress, mail: Any, kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(finding, "FRESH_S", 0.0)
     job = mail.enqueue(17)
     ingress.states.clear()
     kvs.put_bytes(ONCE + job.id, dumps("sent"))

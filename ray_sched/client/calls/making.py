@@ -296,16 +296,19 @@ class CallMaker:
         """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
         call.wants_result = False
         self._peer.prepare_job(call, self._table)
+        made = self._finder.now()
         accepted = self._start(call, given, options)
         locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
         id = accepted.raw().decode()
-        check = None if id == accepted.id else call.check
-        call.check = accepted.keyed = None
-        future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
-        if check is not None:
-            future.keyed, call.joined = call, id
+        check, call.check, accepted.keyed = call.check, None, None
+        if id == accepted.id:
+            future = self._finder.future_of_job(accepted.what, id, call.timeout_s, made=made)
+        else:  # an earlier call has its key
+            future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
+            if check is not None:
+                future.keyed, call.joined = call, id
         future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
         return future
 

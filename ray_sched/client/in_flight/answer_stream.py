@@ -59,6 +59,8 @@ class AnswerStream:
     ) -> None:
         self.maps: WeakValueDictionary[int, OpenMap] = WeakValueDictionary()
         """Those of this client, by their ids. Each confirmation says how far they are."""
+        self.changes = 0
+        """Grows with each message and each new stream, before any call hears of it."""
         self._presence = presence
         self._connection = connection
         self._caller = caller
@@ -90,6 +92,7 @@ class AnswerStream:
         had_gap = incoming.seen > incoming.received
         self._unconfirmed_bytes += len(body)
         if incoming.take(answers.number):
+            self.changes += 1
             return answers
         if not had_gap:
             self.confirm()
@@ -132,6 +135,7 @@ class AnswerStream:
         new = Incoming()
         if (incoming := self._streams.setdefault(stream, new)) is new:
             self._id = stream
+            self.changes += 1
             self._on_new_stream()
         return incoming
 

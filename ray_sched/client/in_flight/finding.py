@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.large_results import LargeResults
@@ -26,6 +26,15 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 
 ASK_AGAIN_S: Final = 1.0
+FRESH_S: Final = 1.0
+"""After this time, the future of a job asks the scheduler in any case. That shows a restart at once."""
+
+
+class Moment(NamedTuple):
+    """A time of the monotonic clock, and `AnswerStream.changes` at that time."""
+
+    at: float
+    changes: int
 
 
 class Finder:
@@ -99,13 +108,26 @@ class Finder:
 
     # --- jobs ---
 
-    def future_of_job(self, what: str, id: str, timeout_s: float, check: Check | None = None) -> Future[Any]:
-        """Return the future of a job that the scheduler has. For `check` see `OpenCall`."""
+    def now(self) -> Moment:
+        return Moment(time.monotonic(), self._channel.answers.changes)
+
+    def future_of_job(
+        self, what: str, id: str, timeout_s: float, check: Check | None = None, made: Moment | None = None
+    ) -> Future[Any]:
+        """Return the future of a job that the scheduler has. For `check` see `OpenCall`.
+
+        If this client has made the job, `made` is a moment before it was sent.
+        """
         future: JobFuture[Any] = JobFuture(what, id, None, *self._futures.links)
-        future.defer(partial(self._watch, timeout_s, check), partial(self._ending_s, timeout_s))
+        future.defer(partial(self._watch, timeout_s, check, made), partial(self._ending_s, timeout_s))
         return future
 
-    def _watch(self, timeout_s: float, check: Check | None, future: Future[Any]) -> None:
+    def _is_answer_ahead(self, made: Moment | None) -> bool:
+        """Return whether the answer to a job's caller is still to come, because no answer has come since."""
+        now = self.now()
+        return made is not None and now.changes == made.changes and now.at < made.at + FRESH_S
+
+    def _watch(self, timeout_s: float, check: Check | None, made: Moment | None, future: Future[Any]) -> None:
         """Ask for the result of a job, without waiting for the reply."""
         if self._connection.is_closed or self._futures.is_forked:
             reason = f"use client.future({future.id!r}) for the result of {future.what}"
@@ -118,7 +140,8 @@ class Finder:
         if (known := self._table.sent.setdefault(future.id, call)) is not call:
             known.future.add_done_callback(partial(self._pass_on, call))
             return
-        self._resume([future.id])
+        if not self._is_answer_ahead(made):  # from now on, an answer finds the call in the table
+            self._resume([future.id])
         with contextlib.suppress(NotRunningError):  # `close` ends the future
             self._channel.answers.on_sent(time.monotonic())
 
