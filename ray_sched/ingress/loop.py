@@ -58,7 +58,7 @@ from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.readiness import Readiness, Socket
+from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, receive_request, refuses
 from ray_sched.wire.versions import ONLY_OURS, Versions
@@ -312,9 +312,10 @@ class IngressLoop:
         try:
             while not self._stopping.is_set():
                 longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
-                sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - time.monotonic())))
                 now = time.monotonic()
-                self._timer.between_turns(now)
+                self._timer.between_turns(now)  # here, no message waits for it
+                sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - now)))
+                now = time.monotonic()
                 if now >= next_tick:
                     calls.read_clock(now)
                 if woken:
@@ -427,7 +428,8 @@ class IngressLoop:
         self.calls.save()
         self._held.on_reply(peer, reply.body)
         reply_to(peer, reply, self.counts.drop)
-        self._readiness.check(peer[0])
+        if has_message(peer[0]):  # sending may have consumed the signal for it
+            self._readiness.check(peer[0])
 
     def _on_scheduler_update(self, body: bytes, now: float) -> None:
         parse(internal_pb2.SchedulerStatus, body)

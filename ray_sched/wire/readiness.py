@@ -64,11 +64,13 @@ class Waker:
                 self._pair[1].send(b"1")
 
     def clear(self) -> None:
-        with contextlib.suppress(BlockingIOError):  # another thread has cleared it
+        try:
             if self._pair is None:
                 os.eventfd_read(self._fd)
             else:
                 self._pair[0].recv(1 << 16)
+        except BlockingIOError:  # it is clear already
+            return
 
     def close(self) -> None:
         with self._lock:

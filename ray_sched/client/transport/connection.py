@@ -184,8 +184,8 @@ class Connection:
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
                 self._has_unsent = True
-            self._readiness.check(to.socket)
             if to.unsent or timeout_s < IDLE_S or has_message(to.socket):
+                self._readiness.check(to.socket)
                 self._wake.wake()
 
     def request(
