@@ -20,7 +20,7 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import local_mode, names, ray_internals
 from ray_sched.cluster.launch.processes import MARK
 from ray_sched.config import Config
 from ray_sched.observe.logs import configure
@@ -165,3 +165,16 @@ def exit_for_restart() -> None:
         return
     logging.shutdown()
     os._exit(1)
+
+
+def _is_control_actor() -> bool:
+    """Return whether this process is an actor of a group, but no executor."""
+    if not ray_internals.is_in_mode(ray.WORKER_MODE):
+        return False
+    group, role = names.group_and_role(ray.get_runtime_context().get_actor_name() or "")
+    return bool(group) and not names.is_executor(role)
+
+
+# Each actor's class imports this module. Its constructor would be too late: Ray has read the arguments then.
+if _is_control_actor():
+    ray_internals.skip_optional_serializers()

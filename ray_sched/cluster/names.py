@@ -43,6 +43,13 @@ def actor_name(group: str, role: str) -> str:
     return f"ray_sched:{group}:{role}"
 
 
+def group_and_role(name: str) -> tuple[str, str]:
+    """Return the parts of an `actor_name`. The group is empty for the name of any other actor."""
+    prefix, _, rest = name.partition(":")
+    group, _, role = rest.rpartition(":")
+    return (group, role) if prefix == "ray_sched" else ("", "")
+
+
 def roles_by_group() -> dict[str, list[str]]:
     """Return the roles of the running actors in the connected Ray cluster, for each group."""
     if local_mode.is_on():
@@ -51,10 +58,8 @@ def roles_by_group() -> dict[str, list[str]]:
         listed = ray.util.list_named_actors(all_namespaces=True)
         actors = [actor["name"] for actor in listed if actor["namespace"] == NAMESPACE]
     found: dict[str, list[str]] = {}
-    for actor in actors:
-        prefix, _, rest = actor.partition(":")
-        group, _, role = rest.rpartition(":")
-        if prefix == "ray_sched" and group:
+    for group, role in map(group_and_role, actors):
+        if group:
             found.setdefault(group, []).append(role)
     return found
 

@@ -23,6 +23,10 @@ _CONSTANTS: Final = {
     "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "RAY_ENABLE_UV_RUN_RUNTIME_ENV",
 }
 """Constants of Ray, and the variables from which it takes them. All are true by default on Linux."""
+_OPTIONAL_PACKAGES: Final = ("pyarrow", "pydantic", "starlette")
+"""Ray has serializers for some of their classes, and imports each package that is installed."""
+_KNOWS_PYDANTIC: Final = "ray._common.pydantic_compat"
+"""The module of Ray that remembers whether pydantic is installed."""
 
 
 @contextlib.contextmanager
@@ -86,6 +90,30 @@ def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
                 undo.callback(setattr, Node, name, start)
                 setattr(Node, name, (lambda *_, **__: None) if name == "start_api_server" else put_off(start))
         yield
+
+
+def skip_optional_serializers() -> None:
+    """Let Ray set up its serializers now, as it does where pyarrow, pydantic and Starlette are not installed.
+
+    Importing them takes a third of an actor's start, and a quarter of its memory. Call this only in a process
+    that runs no code of users, and before it gives an object to Ray. Fallback: Ray imports them.
+    """
+    hidden = [name for name in _OPTIONAL_PACKAGES if name not in sys.modules]
+    with contextlib.ExitStack() as undo, _guarded("set up its serializers"):
+        import ray
+
+        if _KNOWS_PYDANTIC not in sys.modules:
+            undo.callback(_forget_module, _KNOWS_PYDANTIC)
+        for name in hidden:
+            sys.modules[name] = None  # type: ignore[assignment]
+            undo.callback(sys.modules.pop, name)
+        ray.get_runtime_context().worker.get_serialization_context()
+
+
+def _forget_module(name: str) -> None:
+    if sys.modules.pop(name, None):
+        package, _, attribute = name.rpartition(".")
+        delattr(sys.modules[package], attribute)
 
 
 def draining_nodes() -> set[str]:

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from ray_sched.cluster import actor_process
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
@@ -18,8 +19,6 @@ class KvsActor:
     """Keeps the store in the file `kvs.path`, or in a temporary one that survives a restart of the actor."""
 
     def __init__(self, config: Config) -> None:
-        from ray_sched.cluster import actor_process  # it imports Ray, which this module does not need
-
         actor_process.prepare_hot_process(config, "kvs")
         self._config = config
         self._was_restarted = actor_process.was_restarted()

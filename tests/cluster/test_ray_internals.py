@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -82,6 +83,8 @@ def test_each_function_has_a_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     ray_internals.after_shutdown(lambda: pytest.fail("too early"))
     with ray_internals.without_helpers(later):
         assert later == []
+    ray_internals.skip_optional_serializers()
+    assert all(sys.modules.get(name, True) for name in ("pyarrow", "pydantic", "starlette"))
     assert ray_internals.draining_nodes() == set()
     assert ray_internals.may_add_nodes({"GPU": 1})
     assert not ray_internals.is_in_mode(0)
@@ -96,3 +99,19 @@ def test_helpers_start_later_and_ray_is_as_before(caplog: pytest.LogCaptureFixtu
     (start,) = later
     start()  # fails, since there is no node
     assert "Ray did not start a helper process" in caplog.text
+
+
+def test_ray_skips_its_optional_serializers_and_finds_the_packages_afterwards() -> None:
+    code = """
+import sys, ray
+from ray_sched.cluster import ray_internals
+
+worker = ray._private.worker.global_worker
+ray.get_runtime_context = lambda: ray.runtime_context.RuntimeContext(worker)  # starts no cluster
+ray_internals.skip_optional_serializers()
+assert worker.serialization_context_map
+assert not {"pyarrow", "pydantic", "starlette"} & sys.modules.keys()
+from ray._common import pydantic_compat
+assert pydantic_compat.PYDANTIC_INSTALLED
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -32,7 +32,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
-from ray_sched.cluster import ray_environment
+from ray_sched.cluster import ray_environment, ray_internals
 from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.running_groups import RunningGroup
@@ -224,6 +224,7 @@ def _run(config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGro
         with signals.deferred():
             address = _start_ray(config, entry, undo, signals)
         try:
+            ray_internals.skip_optional_serializers()
             needed = _ray_servers(address if entry.folder else "")
             on_event({"part": "ray", "facts": {"address": address}})
             group = start_group(config, on_event, drain)
