@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import importlib
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -111,3 +113,18 @@ def test_no_class_name_is_used_twice() -> None:
     trees = [ast.parse(file.read_text()) for file in ROOT.rglob("*.py")]
     names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
     assert not [name for name, count in names.items() if count > 1 and not name.startswith("_")]
+
+
+def test_the_handle_of_an_actor_does_not_load_its_parts() -> None:
+    """Ray imports an actor's class in each process that has its handle."""
+    code = """
+import importlib, sys
+from ray_sched.cluster.group import PARTS
+
+for cls in PARTS.values():
+    importlib.import_module(cls.partition(":")[0])
+print(*sys.modules)
+"""
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    parts = ("client.client", "control.catalog", "core.owner", "executor.run", "web.app")
+    assert {*loaded.split()} & {f"ray_sched.{part}" for part in parts} == set()

@@ -53,7 +53,10 @@ PARTS: Final = {
     names.WEB: "ray_sched.web.actor:WebActor",
     _EXECUTORS: EXECUTOR_CLASS,
 }
-"""The classes of the actors by role, in the order in which they become ready."""
+"""The classes of the actors by role, in the order in which they become ready.
+
+Ray imports such a class in every process that has a handle of the actor. So the large ones import their parts
+only in their constructors."""
 _STOP_ORDER: Final = (
     names.WEB,
     names.INGRESS,

@@ -21,22 +21,16 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched.client.uploads.deployments import release_in
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
-from ray_sched.cluster.handle import HandleRequest
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.turns import Turn
 from ray_sched.config import Config
-from ray_sched.control.apps import Apps
-from ray_sched.control.catalog import Catalog
-from ray_sched.control.handle_methods import HandleMethods
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
-from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
@@ -56,6 +50,8 @@ def _direct(method: str) -> Any:
     """Return an actor's method for programs that have Ray's own handle, as those of version 0.2 have."""
 
     async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
+        from ray_sched.cluster.handle import HandleRequest
+
         return await self._handle.carry_out(HandleRequest(method, args, keywords, {}))
 
     call.__name__ = method
@@ -66,6 +62,11 @@ class SchedulerActor:
     CONCURRENCY_GROUPS: Final = {"events": 1, "api": MAX_HANDLE_CALLS, **_THREADS}
 
     def __init__(self, config: Config) -> None:
+        from ray_sched.control.apps import Apps  # see `group.PARTS`
+        from ray_sched.control.catalog import Catalog
+        from ray_sched.control.handle_methods import HandleMethods
+        from ray_sched.kvs.client import KvsClient
+
         prepare_process(config, "scheduler")
         self._config = config
         self._kvs = KvsClient.of_group(config)
@@ -212,6 +213,8 @@ class SchedulerActor:
         return {"functions": len(self._catalog.functions()), "dags": len(self._catalog.dags())}
 
     def status(self) -> dict[str, Any]:
+        from ray_sched.client.uploads.deployments import release_in
+
         return {
             "pid": os.getpid(),
             "functions": self._catalog.functions(),

@@ -16,12 +16,9 @@ from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_obje
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo
 from ray_sched.cluster.names import executor_role
-from ray_sched.code import process_objects
 from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
-from ray_sched.executor.executor_server import ExecutorServer
-from ray_sched.executor.process import child_processes, event_loops, memory_guard
 from ray_sched.journal.runtime_folder import runtime_folder
 from ray_sched.wire.kinds import CPU, is_release
 from ray_sched.wire.ports import FIRST_PLACED
@@ -40,6 +37,8 @@ class ExecutorActor:
     """The Policy of each group always has a call waiting here. It fails when this actor dies."""
 
     def __init__(self, config: Config, tid: int, kind: str = CPU, ip: str = "") -> None:
+        from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
+
         self._config = config
         self._started_at = time.time()
         self._is_ending = False
@@ -64,6 +63,9 @@ class ExecutorActor:
     def begin(self) -> None:
         """Start to work. An executor that Ray has placed does so when its Policy has seen it. Until then, the
         Policy may end it, because no call can be lost."""
+        from ray_sched.code import process_objects
+        from ray_sched.executor.process import child_processes, event_loops, memory_guard
+
         if not self._has_begun:
             self._server.start()
             process_objects.watch()

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import ray
 
@@ -30,11 +30,12 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.slices import Work
 from ray_sched.errors import TimedOutError
-from ray_sched.ingress import call_reports
-from ray_sched.ingress.loop import IngressLoop
 from ray_sched.ingress.stalls import Collector
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import ports
+
+if TYPE_CHECKING:
+    from ray_sched.ingress.call_reports import CallReport
 
 T = TypeVar("T")
 
@@ -46,6 +47,8 @@ class IngressActor:
     CONCURRENCY_GROUPS: Final = {"events": 1}
 
     def __init__(self, config: Config) -> None:
+        from ray_sched.ingress.loop import IngressLoop  # see `group.PARTS`
+
         prepare_process(config, names.INGRESS)
         self._config = config
         self._loop = IngressLoop(config, exit_for_restart, was_restarted())
@@ -125,15 +128,19 @@ class IngressActor:
         """Return whether the loop answers, and accepts calls."""
         return self._in_loop(lambda now: self._loop.calls.takes_calls)
 
-    def recent_calls(self, most: int) -> list[call_reports.CallReport]:
+    def recent_calls(self, most: int) -> list[CallReport]:
         """As `call_reports.recent_calls`."""
+        from ray_sched.ingress import call_reports
+
         return self._report(lambda now: call_reports.recent_calls(self._loop.calls.owner, most, now))
 
-    def ended_calls(self, after: int) -> tuple[int, list[call_reports.CallReport]]:
+    def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
         """As `call_reports.ended_calls`."""
+        from ray_sched.ingress import call_reports
+
         return self._short_report(lambda now: call_reports.ended_calls(self._loop.calls.owner, after, now))
 
-    def one_call(self, name: str) -> call_reports.CallReport | None:
+    def one_call(self, name: str) -> CallReport | None:
         """As `call_reports.one_call`."""
         return self._short_report(lambda now: self._loop.calls.one_call(name, now))
 

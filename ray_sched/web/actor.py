@@ -10,16 +10,17 @@ from typing import Any
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_process import freeze_loaded_objects, prepare_process, run_or_exit
 from ray_sched.config import Config
-from ray_sched.web.app import create_app
-from ray_sched.web.group_view import GroupView
-from ray_sched.web.http_calls import HttpCalls
-from ray_sched.web.server import create_server, listening
 
 
 class WebActor:
     """Raises PortTakenError or ConfigError if it cannot listen."""
 
     def __init__(self, config: Config) -> None:
+        from ray_sched.web.app import create_app  # see `group.PARTS`
+        from ray_sched.web.group_view import GroupView
+        from ray_sched.web.http_calls import HttpCalls
+        from ray_sched.web.server import create_server, listening
+
         prepare_process(config, names.WEB)
         host = config.web_host
         self._socket = listening(host, config.web.port)
