@@ -32,6 +32,10 @@ HASH_SEED: Final = "PYTHONHASHSEED"
 """Python reads it when a process starts. All processes of a group get the same value."""
 
 _STARTS_AT_ONCE: Final = "RAY_worker_maximum_startup_concurrency"
+_IN_ADVANCE: Final = "RAY_prestart_worker_first_driver"
+_ACTORS_FOR_CALLS: Final = 5
+"""The actors that start first, with one executor."""
+_CONTROL_ACTORS: Final = 7
 
 OWN_CLUSTER: Final = {
     **TOKEN,
@@ -41,7 +45,9 @@ OWN_CLUSTER: Final = {
     # With Ray's default of 15, calls on a busy machine are a third slower.
     "RAY_worker_niceness": "0",
     # By default Ray starts one process for each core at a time, and cores are idle in between.
-    _STARTS_AT_ONCE: "5",
+    _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
+    # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
+    _IN_ADVANCE: "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     # Ray times each event of its loops. That is a tenth of what an idle actor uses.
     "RAY_event_stats": "0",
@@ -73,16 +79,24 @@ _ALL_DEVICES: Final = "RAY_EXPERIMENTAL_NOSET_"
 """The prefix of the variables with which a job sees all GPUs. Each executor would see all of them, too."""
 
 
-def for_own_cluster(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the whole environment of a process that starts a Ray cluster for a group."""
+def for_own_cluster(inherited: Mapping[str, str], executors: int = 0) -> dict[str, str]:
+    """Return the whole environment of a process that starts a Ray cluster for a group.
+
+    Ray starts a worker for each core in advance only if that helps. With fewer cores, the first actors would
+    start in two waves. With more cores than actors, the other workers would stay for ever.
+    """
     kept = {
         name: value
         for name, value in inherited.items()
         if name not in _OF_OTHER_CLUSTER and not name.startswith(_ALL_DEVICES)
     }
-    at_once = max(int(OWN_CLUSTER[_STARTS_AT_ONCE]), usable_cores())
+    cores = usable_cores()
+    starts = {
+        _STARTS_AT_ONCE: str(max(_ACTORS_FOR_CALLS, cores)),
+        _IN_ADVANCE: "1" if _ACTORS_FOR_CALLS <= cores <= _CONTROL_ACTORS + executors else "0",
+    }
     seed = inherited.get(HASH_SEED) or new_hash_seed()
-    return {**kept, **OWN_CLUSTER, _STARTS_AT_ONCE: str(at_once), HASH_SEED: seed}
+    return {**kept, **OWN_CLUSTER, **starts, HASH_SEED: seed}
 
 
 def new_hash_seed() -> str:

@@ -43,6 +43,14 @@ def test_an_own_cluster_inherits_nothing_of_another_one(monkeypatch: pytest.Monk
     assert ray_environment.for_own_cluster(inherited | {HASH_SEED: "0"}) == OWN_CLUSTER | more
 
 
+@pytest.mark.parametrize(("cores", "executors", "starts"), [(2, 3, "0"), (16, 16, "1"), (64, 3, "0")])
+def test_ray_starts_workers_in_advance_only_if_they_help_and_all_become_actors(
+    cores: int, executors: int, starts: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ray_environment, "usable_cores", lambda: cores)
+    assert ray_environment.for_own_cluster({}, executors)["RAY_prestart_worker_first_driver"] == starts
+
+
 def test_each_own_cluster_gets_a_hash_seed_of_its_own() -> None:
     seeds = {int(ray_environment.for_own_cluster(given)[HASH_SEED]) for given in ({}, {}, {HASH_SEED: ""})}
     assert len(seeds) == 3 and all(0 < seed < 2**32 for seed in seeds)

@@ -98,6 +98,7 @@ def spawn(config: Config, drain_s: float) -> tuple[subprocess.Popen[bytes], Bina
 
     At its stop, running calls have `drain_s` to finish.
     """
+    own_cluster = ray_environment.for_own_cluster(os.environ, config.executors_on_host)
     file = running_groups.log_file(config.host)
     file.unlink(missing_ok=True)
     reader, writer = os.pipe()
@@ -109,7 +110,7 @@ def spawn(config: Config, drain_s: float) -> tuple[subprocess.Popen[bytes], Bina
             stdout=output,
             stderr=output,
             pass_fds=[writer],
-            env=os.environ if config.ray_address else ray_environment.for_own_cluster(os.environ),
+            env=os.environ if config.ray_address else own_cluster,
             start_new_session=True,
         )
     os.close(writer)
