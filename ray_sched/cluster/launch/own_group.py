@@ -93,7 +93,7 @@ class _Group:
         self._is_last = is_last
         self._pid = os.getpid()
         self._log = running_groups.log_file(config.host)
-        self._supervisor, self._events = supervisor.spawn(config, drain_s=0.0)
+        self._supervisor, self._events = supervisor.spawn(config, drain_s=0.0, with_helpers=False)
         self._known: dict[str, Any] = {}
         self._lock = threading.Lock()
 

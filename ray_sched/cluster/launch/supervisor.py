@@ -39,7 +39,6 @@ from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
-from ray_sched.wire.sockets import refuses
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
@@ -93,10 +92,13 @@ def forget_ended(host: str) -> None:
         disconnect()
 
 
-def spawn(config: Config, drain_s: float) -> tuple[subprocess.Popen[bytes], BinaryIO]:
+def spawn(
+    config: Config, drain_s: float, *, with_helpers: bool = True
+) -> tuple[subprocess.Popen[bytes], BinaryIO]:
     """Start a supervisor. Return its process, and its events as lines of JSON.
 
-    At its stop, running calls have `drain_s` to finish.
+    At its stop, running calls have `drain_s` to finish. Without helpers, a Ray cluster of its own gives no
+    `ray status`, and the lines of the actors are not copied to the supervisor's log.
     """
     own_cluster = ray_environment.for_own_cluster(os.environ, config.executors_on_host)
     file = running_groups.log_file(config.host)
@@ -115,13 +117,17 @@ def spawn(config: Config, drain_s: float) -> tuple[subprocess.Popen[bytes], Bina
         )
     os.close(writer)
     assert process.stdin is not None
-    pickle.dump((config, drain_s), process.stdin)
+    pickle.dump((config, drain_s, with_helpers), process.stdin)
     process.stdin.flush()
     return process, os.fdopen(reader, "rb")
 
 
 def start_group(
-    config: Config, on_event: OnEvent, on_interrupt: Callable[[Group], None] | None = None
+    config: Config,
+    on_event: OnEvent,
+    on_interrupt: Callable[[Group], None] | None = None,
+    *,
+    with_helpers: bool = True,
 ) -> Group:
     from ray_sched.cluster.group import Group
     from ray_sched.cluster.launch.ray_cluster import start_helpers
@@ -130,8 +136,9 @@ def start_group(
         on_event({"usable": config.host})
         gc.enable()
         time.sleep(FIRST_CALL_S)
-        with processes.sigterm_blocked():
-            start_helpers()
+        if with_helpers:
+            with processes.sigterm_blocked():
+                start_helpers()
 
     return Group.start(
         config,
@@ -141,7 +148,7 @@ def start_group(
     )
 
 
-def _supervise(config: Config, drain_s: float, on_event: OnEvent) -> int:
+def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: bool) -> int:
     pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
     if folder:
@@ -164,7 +171,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent) -> int:
         _check_keys(config)
         running_groups.claim(entry)
         check_free(config)
-        return _run(config, on_event, signals, entry)
+        return _run(config, on_event, signals, entry, with_helpers)
     except KeyboardInterrupt:
         return INTERRUPTED
     except RaySchedError as error:
@@ -200,7 +207,11 @@ def _ray_servers(head: str) -> list[str]:
     return [node, f"tcp://{head}"] if head else [node]
 
 
-def _run(config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGroup) -> int:
+def _run(
+    config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGroup, with_helpers: bool
+) -> int:
+    from ray_sched.wire.sockets import refuses  # whoever calls `spawn` need not wait for ZeroMQ's import
+
     def check_ray() -> None:
         if any(map(refuses, needed)):
             undo.pop_all()  # Ray's functions would wait for the node
@@ -228,7 +239,7 @@ def _run(config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGro
             ray_internals.skip_optional_serializers()
             needed = _ray_servers(address if entry.folder else "")
             on_event({"part": "ray", "facts": {"address": address}})
-            group = start_group(config, on_event, drain)
+            group = start_group(config, on_event, drain, with_helpers=with_helpers)
             undo.callback(group.stop, config.stop_timeout_s)
             on_event({"ready": config.host})
             while not signals.received:
@@ -347,7 +358,7 @@ def _stop_with(stdin: int) -> None:
 def _main() -> int:
     gc.disable()  # until the group is usable: imports leave hardly any garbage
     descriptor = int(sys.argv[1])
-    config, drain_s = pickle.load(sys.stdin.buffer)
+    config, drain_s, with_helpers = pickle.load(sys.stdin.buffer)
     logging.basicConfig(
         level=config.log_level, format="%(asctime)s level=%(levelname)s supervisor %(message)s"
     )
@@ -362,7 +373,7 @@ def _main() -> int:
             pipe.write(line + "\n")
             pipe.flush()
 
-    return _supervise(config, drain_s, on_event)
+    return _supervise(config, drain_s, on_event, with_helpers)
 
 
 if __name__ == "__main__":
