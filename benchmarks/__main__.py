@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Any, Final
 
-from benchmarks import graphs, pipeline, report, two_machines, users
+from benchmarks import graphs, pipeline, report, starts, two_machines, users
 from benchmarks.bench import Bench, Result, Settings
 from benchmarks.load import StalledError
 from benchmarks.rows import ROWS
@@ -44,6 +44,7 @@ def main() -> int:
         if not options.quick:
             for result in chain(
                 pipeline.measure(settings, options.only),
+                starts.measure(options.only, options.rounds),
                 users.measure(options.only),
                 graphs.measure(options.only),
                 two_machines.measure(options.only),

@@ -10,8 +10,6 @@ import asyncio
 import os
 import random
 import statistics
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -268,18 +266,6 @@ def waiting(row: str, client: Client, ray: Any) -> Result:
     return Result(row, 1, checks=(Check("seconds", statistics.median(took_ms) / 1000, 5, at_least=False),))
 
 
-def start(row: str, client: Client, ray: Any) -> Result:
-    def in_new_process(code: str) -> float:
-        timed = f"import time; began = time.monotonic(); {code}; print(1e3 * (time.monotonic() - began))"
-        usual = {name: value for name, value in os.environ.items() if name not in OWN_CLUSTER}
-        done = subprocess.run([sys.executable, "-c", timed], capture_output=True, check=True, env=usual)
-        return float(done.stdout.split()[-1])
-
-    ours = "import ray_sched; ray_sched.start().submit(lambda: 1).result()"
-    theirs = "import ray; ray.init('local'); ray.get(ray.remote(lambda: 1).remote())"
-    return compare(row, {"ours": lambda: in_new_process(ours), "Ray": lambda: in_new_process(theirs)})
-
-
 def http(row: str, client: Client, ray: Any) -> Result:
     client.function(increment, name="http")
     with http_rates.bare_server(IP) as bare:
@@ -330,7 +316,6 @@ ROWS: Final = (
     ("20 calls, variable of 51 MB", variable),
     ("map of a registered function", registered),
     ("1,000 async calls of 1 s", waiting),
-    ("start and first call", start),
     ("HTTP, 16 connections", http),
     ("100 MB array, there and back", array),
     ("cached reference to 10 MB", reference),
