@@ -145,6 +145,8 @@ class Admission:
         """When `release_due` has something to do."""
         if self._inputs.is_due:
             return -math.inf
+        if not self._table.held.calls:  # pauses, locks and limits have nobody to wake
+            return self._pacing.due_at
         return min(self._pauses.due_at, self._rules.due_at, self._pacing.due_at)
 
     def release_due(self, now: float) -> None:
