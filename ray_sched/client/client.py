@@ -8,6 +8,7 @@ import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from numbers import Integral
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
@@ -19,7 +20,7 @@ from ray_sched.client.functions import RemoteFunction, applying, plain, with_han
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import computing
 from ray_sched.client.jobs import Job, Jobs
-from ray_sched.client.mapping import BLOCK, MapOptions, with_progress
+from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
 from ray_sched.client.peers.contact import Contact
@@ -32,6 +33,7 @@ from ray_sched.code.captured import CONSTANTS, Captured, is_imported
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.wire import ports
+from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:
@@ -43,6 +45,8 @@ R = TypeVar("R")
 _WITHOUT_OBJECTS: Final = frozenset((FunctionType, type, str, RemoteFunction, RemoteDag))
 """Other callables, such as methods and partial functions, are pickled with objects."""
 _SEQUENCES: Final = (list, tuple, range)
+_BRIEF: Final = 200
+"""The function of a map with so few items travels in its calls."""
 
 
 def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
@@ -51,6 +55,13 @@ def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
     if CONSTANTS.issuperset(map(type, arguments)) or is_imported(function):
         return False
     return 0 in aliases_in((function, *arguments)).joined
+
+
+def _pack_item(
+    function: Any, call: Callable[..., Future[Any]], pack: Callable[[Sequence[Any]], R], item: Sequence[Any]
+) -> R | Callable[[], Future[Any]]:
+    """As `BlockMaker.pack`, for a callable that may have an object in common with the item."""
+    return partial(call, *item) if _shares_objects(function, item) else pack(item)
 
 
 class OwnGroup(Protocol):
@@ -169,7 +180,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         /,
         *iterables: Iterable[Any],
         timeout: float | None = None,
-        chunksize: int = 1,
+        chunksize: int | None = None,
         buffersize: int | None = None,
         progress: bool = False,
         errors: Literal["raise"] = "raise",
@@ -200,7 +211,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         /,
         *iterables: Iterable[Any],
         timeout: float | None = None,
-        chunksize: int = 1,
+        chunksize: int | None = None,
         buffersize: int | None = None,
         progress: bool = False,
         errors: str = "raise",
@@ -214,7 +225,8 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             fn: Any function.
             *iterables: Its arguments: one iterable for each parameter.
             timeout: Seconds from now after which a missing result raises `TimedOutError`; None for no limit.
-            chunksize: Has no effect. Calls share messages automatically.
+            chunksize: How many items an executor gets at once, up to 1,000. By default, the group chooses
+                that by their run time.
             buffersize: Read only so many items ahead of the results that you have taken.
             progress: Show a bar with the number of results.
             errors: With "return", a call that fails has its error in the place of its result. By default, the
@@ -225,21 +237,23 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
             assert list(client.map(abs, [-1, 2, -3])) == [1, 2, 3]
             ```
         """
-        if chunksize is not None and chunksize < 1:
+        if chunksize is not None and (not isinstance(chunksize, Integral) or chunksize < 1):
             raise BadMessageError(f"chunksize = {chunksize!r} is not allowed: give a whole number from 1 on")
-        remote, call_many = self._remote(fn), None
-        title = remote.title
+        remote, blocks = self._remote(fn), None
+        title, chunk_size = remote.title, min(int(chunksize or 0), MAX_ITEMS)
         if tracing.current() is not None:
             return iter([remote(*item) for item in zip(*iterables, strict=False)])
-        if isinstance(remote, RemoteFunction):
-            is_brief = any(type(each) in _SEQUENCES and not each[BLOCK:] for each in iterables)  # type: ignore[index]
+        if is_fixed := isinstance(remote, RemoteFunction):
+            is_brief = any(type(each) in _SEQUENCES and not each[_BRIEF:] for each in iterables)  # type: ignore[index]
             remote = remote.fixed(is_brief)
-            call_many = remote.call_many
+            blocks = remote.block_maker(chunk_size)
             if type(fn) not in _WITHOUT_OBJECTS:
                 remote = partial(self._call_item, fn, remote)
+                blocks = blocks and blocks._replace(pack=partial(_pack_item, fn, remote, blocks.pack))
         mapped = MappedCalls(
-            remote, iterables, call_many, errors=errors, timeout_s=timeout, ahead=buffersize, title=title
-        )
+            remote, iterables, blocks, is_fixed=is_fixed, chunk_size=chunk_size, errors=errors,
+            timeout_s=timeout, ahead=buffersize, title=title,
+        )  # fmt: skip
         self.calls.channel.answers.maps[id(mapped)] = mapped
         if not mapped.is_sent:
             with self._maps_lock:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
+from ray_sched.client.calls.open_block import BlockMaker
 from ray_sched.client.calls.option_values import Handler
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
@@ -424,6 +425,18 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self._client.calls.call_many(
             self.name,
             items,
+            options=self._options,
+            consistency=self._consistency,
+            timeout_s=self._client.timeout_or_default(None),
+            register=self._register,
+            function=self._body,
+        )
+
+    def block_maker(self, chunk_size: int) -> BlockMaker | None:
+        """For a `fixed` function: see `Calls.block_maker`. Not for users."""
+        return self._client.calls.block_maker(
+            self.name,
+            chunk_size,
             options=self._options,
             consistency=self._consistency,
             timeout_s=self._client.timeout_or_default(None),

@@ -1,4 +1,4 @@
-"""`Client.map`: many calls of one function. Each item is a call like any other.
+"""`Client.map`: many calls of one function. Consecutive items with small arguments travel as a block.
 
 A call gets the values that the program had when it called `map`, and only the program's own threads read its
 iterables. When the calls are made depends on the iterables:
@@ -21,16 +21,19 @@ import threading
 import time
 import warnings
 import weakref
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, TypedDict, TypeVar
 
+from ray_sched.client.calls.map_parts import Item, MapParts
+from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
 from ray_sched.client.future import Future
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
+from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.blocks import MAX_ITEMS
 
 T = TypeVar("T")
 
@@ -42,35 +45,34 @@ LEAST_AHEAD: Final = 16
 """...which holds from this number of items on."""
 MOST_UNREAD: Final = 100_000
 """Results for constant items that wait for the program, once it has begun to take them."""
-BLOCK: Final = 200
-"""Constant items whose calls are made together. When the last of these calls ends, the next block follows."""
+LEAST_BLOCKS: Final = 10
+"""The items that are read ahead form at least so many blocks, so that some run while others are read..."""
+LEAST_CHUNKS: Final = 100
+"""...and at least so many if the program has chosen their size, because each goes to one executor."""
+LEAST_ROUND: Final = 200
+"""The calls of so many constant items, or more, are made together."""
 COUNT_S: Final = 1.0
 """From this age on, the web page shows how far a map is."""
 COUNTED_PER_S: Final = 100_000
 """A large map counts its ended calls less often, so that counting takes about 1 % of the time."""
-
-Item = tuple[Any, ...]
-"""The arguments of one call."""
 
 
 class MapOptions(TypedDict, total=False):
     """The options of `Client.map` that do not change the type of its results."""
 
     timeout: float | None
-    chunksize: int
+    chunksize: int | None
     buffersize: int | None
     progress: bool
-
-
-CallMany = Callable[[Sequence[Item]], "list[Future[Any]] | None"]
-"""Makes the calls for constant items faster than single calls do; returns None if it cannot."""
 
 
 class Mapping:
     """The calls of one `Client.map`. Thread-safe.
 
     Args:
-        call_many: Only for a function that cannot change any more, so that any thread may call it.
+        function: Makes the call for one item, unless there are `blocks`.
+        is_fixed: The function cannot change any more, so that any thread may call it.
+        chunk_size: The items of a block, if the program has chosen that.
         timeout_s: All results must be there so many seconds from now.
         ahead: Treat all iterables as iterators, and read them so many items ahead.
         title: The function's name for the web page.
@@ -80,8 +82,10 @@ class Mapping:
         self,
         function: Callable[..., Future[Any]],
         iterables: Sequence[Iterable[Any]],
-        call_many: CallMany | None = None,
+        blocks: BlockMaker | None = None,
         *,
+        is_fixed: bool = False,
+        chunk_size: int = 0,
         errors: str = "raise",
         timeout_s: float | None = None,
         ahead: int | None = None,
@@ -93,11 +97,9 @@ class Mapping:
             raise BadMessageError(f"buffersize = {ahead!r} is not allowed: give a whole number from 1 on")
         self._returns_errors = errors == "return"
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
-        self._call = function
         self._title = title
         self._began = time.monotonic()
         self._count_at = self._began + COUNT_S
-        self._made = 0
         self._done: int | None = None
         """How many calls had ended at the last count; None before the first one."""
         self._total = _length_of(iterables)
@@ -105,23 +107,25 @@ class Mapping:
         """The caller's. It has the calls' depth and span."""
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        """For making calls."""
-        self._calls: deque[tuple[Item, Future[Any], int]] = deque()
-        """Those whose results the program has not taken, in order, each with the size of its arguments."""
+        """For reading items."""
         self._has_ended = threading.Event()
-        self._blocks_due = 0
-        self._bytes = 0
+        self._rounds_due = 0
         self._is_read = self._is_dropped = self._is_sending = False
         self._error: BaseException | None = None
         """Why there are no further calls. The program gets it after the results."""
         self.is_sent = False
         """Whether no further call will be made."""
-        constants = _constant(iterables) if call_many and ahead is None else None
-        self._call_many = None if constants is None else call_many
+        self._ahead = ahead or max(MOST_AHEAD, LEAST_CHUNKS * chunk_size)
+        self._ahead_bytes = sys.maxsize if ahead else MOST_AHEAD_BYTES
+        block_size = min(chunk_size or max(1, self._ahead // LEAST_BLOCKS), MAX_ITEMS)
+        self._made = MapParts(function, blocks, block_size, self._returns_errors, self._end)
+        self._round = block_size * max(1, LEAST_ROUND // block_size)
+        """Constant items whose calls are made together. When the last one ends, the next round follows."""
+        constants = _constant(iterables) if is_fixed and ahead is None else None
+        self._is_constant = constants is not None
         self._items: Iterator[Item] = zip(*(constants or iterables), strict=False)
-        self._ahead, self._ahead_bytes = ahead or MOST_AHEAD, sys.maxsize if ahead else MOST_AHEAD_BYTES
-        if self._call_many is not None:
-            self._send_blocks(max(1, MOST_AHEAD // BLOCK))
+        if self._is_constant:
+            self._send_rounds(max(1, self._ahead // self._round))
         elif ahead is None and any(
             isinstance(each, Collection) and type(each) is not range for each in iterables
         ):
@@ -140,29 +144,31 @@ class Mapping:
 
     def send_all(self) -> None:
         """Make the remaining calls, whether the program takes their results or not."""
-        if self._call_many is not None:
+        if self._is_constant:
             self._is_read = False
-            self._send_blocks(0)
+            self._send_rounds(0)
             with nesting.waiting():
                 self._has_ended.wait()
             return
         with self._lock:
-            in_flight = deque(future for _, future, _ in self._calls.copy())
+            self._made.in_flight = in_flight = self._made.parts.copy()
             while not self.is_sent:
-                if in_flight and not (oldest := in_flight.popleft()).has_ended():
+                oldest = in_flight.popleft() if in_flight else None
+                if oldest is not None and not oldest.future.has_ended():
                     with nesting.waiting():
-                        concurrent.futures.wait([oldest])
-                if (future := self._send_next()) is not None:
-                    in_flight.append(future)
+                        concurrent.futures.wait([oldest.future])
+                for _ in oldest.items if oldest else range(1):
+                    self._send_next()
+                self._made.flush()
                 if self._is_dropped:
-                    self._calls.clear()
+                    self._made.clear()
 
     def on_exit(self) -> None:
         """As `send_all`, unless the program has left an iterator that may be endless."""
         if self.is_sent:
             return
         reason = "the program has taken only some results: take all, or close() them"
-        if self._call_many is not None or not self._is_read:
+        if self._is_constant or not self._is_read:
             self.send_all()
             reason = "" if self._error is None else repr(self._error)
         if reason:
@@ -174,43 +180,64 @@ class Mapping:
 
     def state(self) -> pb.MapState | None:
         """Return how far the map is; None while it is new, and when it is over."""
-        now = time.monotonic()
+        now, made = time.monotonic(), self._made.count
         if now >= self._count_at:
-            made, calls = self._made, self._calls.copy()
-            self._done = max(0, made - sum(not future.has_ended() for _, future, _ in calls))
-            self._count_at = now + COUNT_S / 2 + len(calls) / COUNTED_PER_S
-        is_over = self.is_sent and (not self._calls or self._done == self._made)
+            parts = self._made.parts.copy()
+            self._done = max(0, made - sum(part.unfinished for part in parts))
+            self._count_at = now + COUNT_S / 2 + len(parts) / COUNTED_PER_S
+        is_over = self.is_sent and (not self._made.parts or self._done == made)
         if self._done is None or is_over:
             return None
-        total, age_ms = self._made if self.is_sent else self._total, int(1000 * (now - self._began))
+        total, age_ms = made if self.is_sent else self._total, int(1000 * (now - self._began))
         return pb.MapState(function=self._title, done=self._done, total=total, age_ms=age_ms)
 
     # --- taking results ---
 
     def _results(self) -> Iterator[Any]:
         self._is_read = True
-        calls = self._calls
+        parts, number = self._made.parts, 0
         try:
-            for number in itertools.count():
-                if not calls or not self.is_sent:
+            while True:
+                if not parts or not self.is_sent:
                     self._send_more()
-                    if not calls:
+                    if not parts:
                         break
-                yield self._take(number)  # no variable keeps the result
+                if (block := parts[0].block) is None:
+                    yield self._take_call(number)  # no variable keeps the result
+                    number += 1
+                else:
+                    yield from self._take_block(parts[0].items, block, number)
+                    number += len(self._made.take().items)
             if self._error is not None:
                 raise self._error
         finally:
             self.stop()
-            while calls and os.getpid() == self._pid:
-                calls.pop()[1].cancel()  # the last first: the others would take their places on executors
+            while parts and os.getpid() == self._pid:
+                parts.pop().future.cancel()  # the last first: the others would take their places on executors
 
-    def _take(self, number: int) -> Any:
-        item, future, size = self._calls[0]
-        result, error = future.outcome(
-            None if self._until is None else max(0.0, self._until - time.monotonic())
-        )
-        self._calls.popleft()
-        self._bytes -= size
+    def _take_call(self, number: int) -> Any:
+        part = self._made.parts[0]
+        outcome = part.future.outcome(self._left_s())
+        self._made.take()
+        return self._result_in(outcome, part.items[0], number)
+
+    def _take_block(self, items: list[Item], block: OpenBlock, first: int) -> Iterator[Any]:
+        outcomes = block.outcomes
+        for position, item in enumerate(items):
+            if outcomes[position] is None:
+                block.wait_for(position, self._left_s())
+            if isinstance(answer := outcomes[position], bytes):
+                try:
+                    result = loads(answer)
+                except BadMessageError:  # its future says what cannot be read
+                    pass
+                else:
+                    yield result
+                    continue
+            yield self._result_in(block.take_outcome(position, self._left_s()), item, first + position)
+
+    def _result_in(self, outcome: tuple[Any, BaseException | None], item: Item, number: int) -> Any:
+        result, error = outcome
         if error is None:
             return result
         _add_note(error, item, number)
@@ -218,89 +245,69 @@ class Mapping:
             return error
         raise error
 
+    def _left_s(self) -> float | None:
+        return None if self._until is None else max(0.0, self._until - time.monotonic())
+
     # --- making calls ---
 
     def _send_more(self) -> None:
         if os.getpid() != self._pid:
             raise NotRunningError("the map was begun before a fork: only the parent process gets its results")
-        if self._call_many is None:
+        if not self._is_constant:
             self._read_ahead()
-        elif not self._calls:
-            self._send_blocks(0 if self._blocks_due else 1)
-        elif self._blocks_due and len(self._calls) < MOST_UNREAD:
-            self._send_blocks(0)
+        elif not self._made.parts:
+            self._send_rounds(0 if self._rounds_due else 1)
+        elif self._rounds_due and self._made.unread < MOST_UNREAD:
+            self._send_rounds(0)
 
     def _read_ahead(self) -> None:
-        calls = self._calls
+        made = self._made
         with self._lock:
-            while not self.is_sent and len(calls) < self._ahead:
-                if self._bytes >= self._ahead_bytes and len(calls) >= LEAST_AHEAD:
-                    return
+            while not self.is_sent and made.unread < self._ahead:
+                if made.size >= self._ahead_bytes and made.unread >= LEAST_AHEAD:
+                    break
                 self._send_next()
+            made.flush()
 
-    def _send_next(self) -> Future[Any] | None:
+    def _send_next(self) -> None:
         try:
-            item = next(self._items, None)
+            item = None if self.is_sent else next(self._items, None)
         except Exception as error:
             self._end(error)
-            return None
+            return
         if item is None:
             self._end(None)
-            return None
-        return self._send(item)
+        else:
+            self._made.add(item)
 
-    def _send(self, item: Item) -> Future[Any] | None:
-        try:
-            future = self._call(*item)
-        except Exception as error:  # an argument cannot be sent, or the client is closed
-            if not (self._returns_errors and isinstance(error, (ValueError, TypeError))):
-                self._end(error)
-                return None
-            future = Future("an item of a map", "", None, "")
-            future.set_exception(error)
-        size = future.argument_bytes
-        self._bytes += size
-        self._calls.append((item, future, size))
-        self._made += 1
-        return future
-
-    def _send_blocks(self, count: int) -> None:
+    def _send_rounds(self, count: int) -> None:
         with self._lock:
-            self._blocks_due += count
+            self._rounds_due += count
             if self._is_sending:  # a call has ended at once
                 return
             self._is_sending = True
             try:
-                while self._blocks_due and not (self._is_read and len(self._calls) >= MOST_UNREAD):
-                    self._blocks_due -= 1
-                    if (last := self._send_block()) is not None:
-                        last.add_done_callback(lambda _: self._send_blocks(1))
+                while self._rounds_due and not (self._is_read and self._made.unread >= MOST_UNREAD):
+                    self._rounds_due -= 1
+                    if (last := self._send_round()) is not None:
+                        last.add_done_callback(lambda _: self._send_rounds(1))
             finally:
                 self._is_sending = False
 
-    def _send_block(self) -> Future[Any] | None:
-        """Return the last future of the block; None if no block follows."""
-        assert self._call_many is not None
+    def _send_round(self) -> Future[Any] | None:
+        """Return the last future of the round; None if no round follows."""
         if self.is_sent:
             return None
         if self._is_dropped:
-            self._calls.clear()
-        items, context = [*itertools.islice(self._items, BLOCK)], self._context.copy()
-        try:
-            futures = context.run(self._call_many, items) if items else []
-        except Exception as error:  # the client is closed
-            self._end(error)
-            return None
-        if futures is not None:
-            self._calls += zip(items, futures, itertools.repeat(0))
-            self._made += len(futures)
-        else:
-            futures = [each for item in items if not self.is_sent and (each := context.run(self._send, item))]
-        if len(items) < BLOCK:
+            self._made.clear()
+        items = [*itertools.islice(self._items, self._round)]
+        last = self._context.copy().run(self._made.add_constants, items)
+        if len(items) < self._round:
             self._end(None)
-        return None if self.is_sent else futures[-1]
+        return None if self.is_sent else last
 
     def _end(self, error: BaseException | None) -> None:
+        self._made.close()
         if not self.is_sent:
             self._error, self.is_sent = error, True
             self._has_ended.set()

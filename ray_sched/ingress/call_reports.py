@@ -38,6 +38,7 @@ from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
+from ray_sched.wire.blocks import place_of
 
 MAX_WAITING_SHOWN: Final = 100
 MAX_RETRIES_SHOWN: Final = 20
@@ -92,12 +93,14 @@ class CallReport(NamedTuple):
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
     """Return what `ray-sched status` shows of calls."""
     waiting, held, sent = owner.dispatcher.waiting, owner.table.held, [*owner.sessions.sent_calls()]
-    oldest_at = waiting.oldest_at
+    oldest_at, running = waiting.oldest_at, Counter[str]()
+    for call in sent:
+        running[program_of(call.id)] += call.count
     return {
         "waiting_calls": waiting.count,
         "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
         "held_calls": len(held.calls),
-        "sent_calls": len(sent),
+        "sent_calls": running.total(),
         "retrying_calls": len(held.retrying),
         "retries": [
             {
@@ -119,7 +122,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
         ],
         "calls_by_function": owner.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(waiting.by_program) + Counter(held.by_program)),
-        "running_by_program": dict(Counter(program_of(call.id) for call in sent)),
+        "running_by_program": dict(running),
     }
 
 
@@ -161,15 +164,19 @@ def recent_calls(owner: CallOwner, most: int, now: float) -> Work[list[CallRepor
 
 def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[CallReport]]:
     """Return how many calls have ended, and the latest ones of those that followed the first `after`."""
-    table = owner.table
-    latest = itertools.islice(reversed(table.latest_ended), max(0, table.ended - after))
-    return table.ended, [_report(owner, call, [], now) for call in latest]
+    reports, number = [], owner.table.ended
+    for call in reversed(owner.table.latest_ended):
+        if number <= after:
+            break
+        reports.append(_report(owner, call, [], now))
+        number -= call.count
+    return owner.table.ended, reports
 
 
 def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
     """Return a call that is in the table by its id or key, or one that has left it a short time ago."""
     forgotten = owner.table.forgotten
-    call = owner.find(name) or next((each for each in reversed(forgotten) if each.id == name), None)
+    call = owner.find(name) or next((each for each in reversed(forgotten) if _has_id(each, name)), None)
     if call is None or call.header.is_step:
         return None
     return _report(owner, call, _forgotten_steps(owner, call), now)
@@ -302,7 +309,7 @@ def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
     one = owner.find(name)
     if one is not None and not one.has_ended:  # the page asks each second
         return [one, *_forgotten_steps(owner, one), *owner.dag_runs.steps_of(one)]
-    is_id = one is not None and one.id == name
+    is_id = one is not None and _has_id(one, name)
     latest_first = [one] if one and is_id else [*reversed(table.calls.values())]
     latest_first += reversed(table.forgotten)
     found: list[Call] = []
@@ -323,10 +330,25 @@ def _without_copies(calls: list[Call]) -> Iterator[Call]:
             yield call
 
 
+def _has_id(call: Call, id: str) -> bool:
+    """Return whether this is the id of a call, or of an item of a block."""
+    if call.count == 1:
+        return id == call.id
+    (root, first), (of_item, position) = place_of(call.id), place_of(id)
+    return root == of_item and first <= position < first + call.count
+
+
+def _label(call: Call) -> str:
+    """Return how `why` names a call, or a block."""
+    more = f" (the first of a block of {call.count} items)" if call.count > 1 else ""
+    return f"call {_whole_id(call)} of {call.header.name}{more}"
+
+
 def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
     header = call.header
     return (
-        name in (call.id, header.name, header.key, header.to.key)
+        name in (header.name, header.key, header.to.key)
+        or _has_id(call, name)
         or (header.is_step and name == _whole_id(call))
         or (header.is_dag and name in _functions_of(owner, call))
         or (":" in name and name in _executors_of(call))
@@ -340,7 +362,7 @@ def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
 
 
 def _current(owner: CallOwner, call: Call, now: float) -> str:
-    what = f"call {_whole_id(call)} of {call.header.name} is {call.state.phase}"
+    what = f"{_label(call)} is {call.state.phase}"
     if call.failures and isinstance(call.state, (Queued, Sent)):
         what += f" for attempt {call.failures + 1}"
     why = _why_in_state(owner, call, now)
@@ -395,7 +417,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
     attempts = call.failures - sum(each.event == events.RETRY for each in history)
     key = f", result to key {header.to.key}" if header.to.key else ""
     if not header.is_step:
-        yield call.came_at, f"call {call.id} of {header.name} came{key}"
+        yield call.came_at, f"{_label(call)} came{key}"
     for each in reversed(history):
         at, event, state = each.at, each.event, each.state
         if event in (events.SEND, events.HAND_OVER):

@@ -31,9 +31,9 @@ from ray_sched.ingress.cancelling import Cancelling, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure
+from ray_sched.wire import blocks, shared_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import shared_pb2
 from ray_sched.wire.codec import (
     ACCEPTED,
     BATCH_CALLS,
@@ -125,13 +125,14 @@ class CallRequests:
                     self._owner.replace_arguments(header_of(batch.header), id, each, now)
                 return
             header = self._checked(header_of(batch.header))
+            count = sum(map(blocks.count_in, arguments)) if header.is_of_map else len(ids)
             new = self._new_among(header, ids, size, now) if header.is_kept else []
             if header.has_files and new:
                 self._check_stored(header, dict(zip(ids, arguments, strict=True)), new)
         except RaySchedError as error:
             submitted.refusals += [(id, error) for id in ids]
             return
-        self._counts["dag_calls" if header.is_dag else "calls"] += len(ids)
+        self._counts["dag_calls" if header.is_dag else "calls"] += count
         if batch.inputs:
             submitted.refusals += self._submit_with_inputs(header, batch, turn, now)
         else:
@@ -261,14 +262,20 @@ class CallRequests:
         work: dict[str, cb.WorkDone] = {}
         if lookup.caller:
             self._check_caller(lookup.caller, lookup.reply_to)
+        items: dict[str, int] = {}
         for name in lookup.names:
-            if (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
+            if lookup.resumes and lookup.caller and (parts := owner.table.blocks.parts_of(name)):
+                items.update({part.id: part.count for part in parts})
+                for part in parts:
+                    owner.results.watch(part, (lookup.caller, lookup.reply_to), part.id, now, resumes=True)
+            elif (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
                 states[name] = owner.dag_runs.phase_of(call)
                 if call.work is not None:
                     work[name] = call.work
                 if lookup.caller:
+                    call = owner.alone(call, name, now)
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
-        return pb.CallStates(states=states, work=work).SerializeToString()
+        return pb.CallStates(states=states, work=work, items=items).SerializeToString()
 
     def on_locate(self, body: bytes, peer: Peer, now: float) -> AnyReply:
         locate = parse(pb.Locate, body)
@@ -368,6 +375,8 @@ class CallRequests:
                 raise BadMessageError("a call has to name its function")
             if header.is_step or (header.is_continued and not header.is_dag):
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
+            if header.is_of_map and header.is_kept:
+                raise BadMessageError("a job, or a call with a key, has no chunk_size")
             if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
                 check_texts(fields, self._max_name_bytes)
             check_options(fields.options)

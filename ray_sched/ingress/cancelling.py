@@ -28,11 +28,15 @@ class Cancelling:
         self._work = work
 
     def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[Reached]:
-        """Cancel calls by their ids or keys, and the calls of programs. Raises KvsError."""
+        """Cancel calls by their ids or keys, blocks by their roots, and programs. Raises KvsError."""
         reached = Reached.NOTHING
         self._ledger.note_changes(self._work.now)
         for name in names:
-            if self._ledger.find(name, self._work.now) is None and is_program(name):
+            if parts := self._owner.table.blocks.parts_of(name):
+                for part in parts:
+                    reached |= self._cancel_record(part, scope)
+                yield len(parts)
+            elif self._ledger.find(name, self._work.now) is None and is_program(name):
                 reached |= yield from self.of_program(name, scope)
             else:
                 reached |= self._cancel(name, scope)
@@ -56,9 +60,14 @@ class Cancelling:
 
     def _cancel(self, name: str, scope: Cancellation.Scope) -> Reached:
         call = self._owner.find(name)
-        if call is None or call.has_ended or call.header.is_step:
+        if call is None:
             return Reached.NOTHING
-        return Reached.WAITING if self._owner.cancel(name, scope, self._work.now) else Reached.RUNNING
+        return self._cancel_record(self._owner.alone(call, name, self._work.now), scope)
+
+    def _cancel_record(self, call: Call, scope: Cancellation.Scope) -> Reached:
+        if call.state.phase in (DONE, FORGOTTEN) or call.header.is_step:
+            return Reached.NOTHING
+        return Reached.WAITING if self._owner.cancel_record(call, scope, self._work.now) else Reached.RUNNING
 
     def _in_table(
         self, program: str, scope: Cancellation.Scope, is_meant: Callable[[Call], bool]
@@ -68,12 +77,8 @@ class Cancelling:
         reached, calls = Reached.NOTHING, [*self._owner.table.calls.values()]
         while calls:
             call = calls.pop()
-            if (
-                call.state.phase not in (DONE, FORGOTTEN)
-                and program_of(call.id) == program
-                and is_meant(call)
-            ):
-                reached |= self._cancel(call.id, scope)
+            if program_of(call.id) == program and is_meant(call):
+                reached |= self._cancel_record(call, scope)
             yield 1
         return reached
 

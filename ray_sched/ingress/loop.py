@@ -413,6 +413,7 @@ class IngressLoop:
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
             ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
+            message_types.BLOCKS: True,
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
             message_types.DURABLE: bool(config.kvs.path),
             message_types.OPTIONS + ",".join(options.NAMES): True,

@@ -48,6 +48,11 @@ def error_in(value: cb.Value) -> RefusedError | None:
     return original_error(*pair) if pair is not None else None
 
 
+def may_be_error(result: bytes) -> bool:
+    """Return False if a serialized `Value` is certainly no error value."""
+    return result.find(b"ERROR", 0, 64) >= 0
+
+
 def _pair_in(body: bytes) -> tuple[str, bytes] | None:
     """Return the (text, bytes) pair in a pickle; None if the pickle contains anything else."""
     stack: list[Any] = []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from ray_sched.wire import blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse, parse_text
 
@@ -18,7 +19,7 @@ KEEP: Final = b"keep:"
 FREE: Final = b"free:"
 """The call will not run again, so its program may remove the files of its arguments."""
 _BLOB: Final = cb.Value(blob=cb.BlobRef(size=1)).SerializeToString()[:2]
-_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, KEEP, FREE, _BLOB
+_PREFIXES: Final = STORED, WATCH, PROGRESS, RESEND, KEEP, FREE, _BLOB, blocks.PREFIX
 
 
 class AtKey(NamedTuple):

@@ -50,7 +50,7 @@ class FailureHandler(_message.Message):
     def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "step", "schedule", "note", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "step", "schedule", "note", "request_id")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +116,7 @@ class CallHeader(_message.Message):
     FIRST_HASHES_FIELD_NUMBER: _ClassVar[int]
     DECLARED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     CLEARED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_SIZE_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
@@ -157,11 +158,12 @@ class CallHeader(_message.Message):
     first_hashes: _containers.RepeatedCompositeFieldContainer[ArgumentHashes]
     declared_options: _containers.RepeatedScalarFieldContainer[str]
     cleared_options: _containers.RepeatedScalarFieldContainer[str]
+    chunk_size: int
     step: Step
     schedule: str
     note: bytes
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class ArgumentHashes(_message.Message):
     __slots__ = ("key", "call", "function", "functions", "labels", "hashes")
@@ -210,6 +212,12 @@ class Batch(_message.Message):
     replaces: bool
     inputs: _containers.RepeatedCompositeFieldContainer[InputIds]
     def __init__(self, header: _Optional[bytes] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., replaces: bool = ..., inputs: _Optional[_Iterable[_Union[InputIds, _Mapping]]] = ...) -> None: ...
+
+class Block(_message.Message):
+    __slots__ = ("items",)
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    items: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, items: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class InputIds(_message.Message):
     __slots__ = ("ids", "aliases")
@@ -359,7 +367,7 @@ class Lookup(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., resumes: bool = ...) -> None: ...
 
 class CallStates(_message.Message):
-    __slots__ = ("states", "work")
+    __slots__ = ("states", "work", "items")
     class StatesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -374,11 +382,20 @@ class CallStates(_message.Message):
         key: str
         value: _cloudburst_pb2.WorkDone
         def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ...) -> None: ...
+    class ItemsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     STATES_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
     states: _containers.ScalarMap[str, str]
     work: _containers.MessageMap[str, _cloudburst_pb2.WorkDone]
-    def __init__(self, states: _Optional[_Mapping[str, str]] = ..., work: _Optional[_Mapping[str, _cloudburst_pb2.WorkDone]] = ...) -> None: ...
+    items: _containers.ScalarMap[str, int]
+    def __init__(self, states: _Optional[_Mapping[str, str]] = ..., work: _Optional[_Mapping[str, _cloudburst_pb2.WorkDone]] = ..., items: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class CallProgress(_message.Message):
     __slots__ = ("id", "run", "progress")

@@ -38,6 +38,8 @@ OPTIONS: Final = "options="
 """Starts a word of the same reply. The names of the options that the group knows follow, with commas."""
 GIVEN_VALUES: Final = "given-values"
 """Is in the same reply if the group frees large arguments, and its executors read them from the store."""
+BLOCKS: Final = "blocks"
+"""Is in the same reply if the group takes the items of a map in blocks."""
 DURABLE: Final = "durable"
 """Is in the same reply if jobs and schedules outlive the group: `kvs.path` is set."""
 

@@ -6,7 +6,7 @@ import gc
 import itertools
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from typing import Any
 
@@ -20,7 +20,13 @@ from ray_sched.errors import BadMessageError, TimedOutError
 
 @pytest.fixture(autouse=True)
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"MOST_AHEAD": 20, "BLOCK": 5, "MOST_UNREAD": 40, "LEAST_AHEAD": 2}.items():
+    for name, value in {
+        "MOST_AHEAD": 20,
+        "LEAST_ROUND": 5,
+        "LEAST_BLOCKS": 4,
+        "MOST_UNREAD": 40,
+        "LEAST_AHEAD": 2,
+    }.items():
         monkeypatch.setattr(mapping, name, value)
 
 
@@ -39,9 +45,6 @@ class Echo:
         if self._ends_at_once:
             end(future, args[0])
         return future
-
-    def many(self, items: Sequence[Any]) -> list[Future[Any]]:
-        return [self(*item) for item in items]
 
 
 def end(future: Future[Any], result: Any) -> None:
@@ -71,7 +74,7 @@ def test_the_time_out_counts_from_the_call(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("count", [0, 1, 5, 20, 21, 103])
 def test_a_list_may_change_after_the_call(make: Any, count: int) -> None:
     echo, batch = Echo(), [*map(make, range(count))]
-    results = Mapping(echo, [batch], echo.many).results()
+    results = Mapping(echo, [batch], is_fixed=True).results()
     batch.clear()
     assert [*results] == [*map(make, range(count))]
 
@@ -90,7 +93,7 @@ def test_the_error_of_an_iterator_follows_all_results(count: int) -> None:
 
 def test_an_endless_iterator_is_read_a_little_ahead_and_in_the_readers_thread() -> None:
     echo = Echo()
-    results = Mapping(echo, [(threading.get_ident() for _ in itertools.count())], echo.many).results()
+    results = Mapping(echo, [(threading.get_ident() for _ in itertools.count())], is_fixed=True).results()
     assert len(echo.calls) == 20
     assert {*itertools.islice(results, 100)} == {threading.get_ident()}
     assert len(echo.calls) == 119
@@ -99,7 +102,7 @@ def test_an_endless_iterator_is_read_a_little_ahead_and_in_the_readers_thread() 
 def test_fewer_items_are_read_ahead_if_they_are_large_or_the_program_says_so() -> None:
     large, limited = Echo(argument_bytes=mapping.MOST_AHEAD_BYTES // 4), Echo()
     results = Mapping(large, [itertools.count()]).results()
-    Mapping(limited, [[*range(50)]], limited.many, ahead=3)
+    Mapping(limited, [[*range(50)]], is_fixed=True, ahead=3)
     assert (len(large.calls), len(limited.calls)) == (4, 3)
     assert [*itertools.islice(results, 10)] == [*range(10)] and len(large.calls) == 13
     with pytest.raises(BadMessageError, match="buffersize"):
@@ -108,7 +111,7 @@ def test_fewer_items_are_read_ahead_if_they_are_large_or_the_program_says_so() -
 
 def test_the_calls_for_a_range_follow_those_that_end_without_a_reader() -> None:
     echo = Echo(ends_at_once=False)
-    mapped = Mapping(echo, [range(103)], echo.many)
+    mapped = Mapping(echo, [range(103)], is_fixed=True)
     for number, (future, result) in enumerate(echo.calls):
         assert len(echo.calls) - number <= 20
         end(future, result)
@@ -117,7 +120,7 @@ def test_the_calls_for_a_range_follow_those_that_end_without_a_reader() -> None:
 
 def test_a_slow_reader_slows_the_calls_for_a_range() -> None:
     echo = Echo(ends_at_once=False)
-    results = Mapping(echo, [range(10**15)], echo.many).results()
+    results = Mapping(echo, [range(10**15)], is_fixed=True).results()
     end(*echo.calls[0])
     assert next(results) == 0
     for call in itertools.islice(echo.calls, 1, None):
@@ -128,7 +131,7 @@ def test_a_slow_reader_slows_the_calls_for_a_range() -> None:
 @pytest.mark.parametrize("items", [lambda: range(100), lambda: iter(range(100))])
 def test_all_calls_are_made_if_the_program_waits_for_them_instead_of_reading_results(items: Any) -> None:
     echo = Echo()
-    mapped = Mapping(echo, [items()], echo.many)
+    mapped = Mapping(echo, [items()], is_fixed=True)
     results = mapped.results()
     assert next(results) == 0
     mapped.send_all()

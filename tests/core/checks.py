@@ -40,9 +40,9 @@ def check_calls(owner: CallOwner) -> None:
     calls, waiting = owner.table.calls.values(), owner.dispatcher.waiting
     queued = [call for call in calls if isinstance(call.state, Queued)]
     assert {*queued} == {*waiting}
-    assert len(queued) == waiting.count == sum(waiting.number.values())
+    assert sum(call.count for call in queued) == waiting.count == sum(waiting.number.values())
     assert waiting.bytes == sum(len(call.arguments) for call in queued)
-    assert waiting.by_program == Counter(program_of(call.id) for call in queued)
+    assert waiting.by_program == Counter(program_of(call.id) for call in queued for _ in range(call.count))
     assert waiting.oldest_at == min((call.came_at for call in queued), default=None)
     held = {call for call in calls if isinstance(call.state, Held) and not isinstance(call.state, RunsSteps)}
     assert held == {*owner.table.held.calls}

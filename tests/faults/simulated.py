@@ -42,6 +42,7 @@ from tests.faults.simulated_executors import Executor, OriginalExecutor
 from tests.faults.simulated_ingress import Ingress
 from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
+from tests.faults.simulated_maps import send_block
 from tests.faults.simulated_pipelines import FOLD_PARTS, LATE_CALL_S, SMALL_BACKLOG, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
 from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
@@ -135,6 +136,8 @@ class Simulation:
             self._last_planned = max(self._last_planned, world.clocks.plan_steps(FAULTY_S))
         if self.features.has_fold and self.pipelines is not None:
             self._plan_fold(self.pipelines)
+        for _ in range(3 * self.features.has_maps):
+            self._plan_map()
         while len(world.works) < CALLS:
             self._plan_calls()
         if self.pipelines is not None:
@@ -208,6 +211,25 @@ class Simulation:
                 scopes = [pb.Cancellation.WAITING, pb.Cancellation.RUNNING]
                 scope = pb.Cancellation.STREAM if work.is_stream else rng.choice(scopes)
                 program.after(at_s + rng.choice([0.0, 0.01, 0.3]), program.cancel, work, scope)
+
+    def _plan_map(self) -> None:
+        rng, name = self.rng, BATCHED if self.features.has_batches and self.rng.random() < 0.3 else "f"
+        options = Options(retries=rng.choice([0, 0, 1, 2]), time_limit_s=rng.choice([None, None, 5.0]))
+        if self.world.limits and rng.random() < 0.3:
+            options = dataclasses.replace(options, **self.world.limits.options())
+        works = [
+            self.world.new_work(
+                name, options, run_s=rng.choice([0.0001] * 12 + [0.002, 0.2]), bad_function=name,
+                failures=rng.choice([0] * 15 + [1, 3]) if name == "f" else 0,
+                failure="hang" if options.time_limit_s else rng.choice(ERRORS),
+            )
+            for _ in range(rng.choice([2, 3, 7, 16, 40]))
+        ]  # fmt: skip
+        scope = rng.choice([pb.Cancellation.WAITING, pb.Cancellation.RUNNING])
+        cancel = rng.choice([0.0, 0.01, 0.3]), rng.choice([-1, rng.randrange(len(works))]), scope
+        program, chunk_size = rng.choice(self.programs), rng.choice([0, 0, 0, 1, 2, 5, 1000])
+        at_s = rng.random() * FAULTY_S
+        program.after(at_s, send_block, program, works, chunk_size, cancel if rng.random() < 0.25 else None)
 
     def _plan_fold(self, pipelines: Pipelines) -> None:
         parts, steps = ([self._new_work(False, name="f") for _ in range(FOLD_PARTS)] for _ in range(2))

@@ -243,9 +243,9 @@ class Executor(_AnyExecutor):
         self._status(blobs=self.machine.folder)
 
     def _return_calls(self) -> None:
-        for request in self.queue.take_not_started():
-            self.world.seen["an executor returns a call"] += 1
-            self.outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+        requests = self.queue.take_not_started()
+        self.world.seen["an executor returns a call"] += len(requests)
+        self.outcomes.give_back(requests)
 
     def _stop(self, requests: list[RunRequest], outcome: pb.Outcome) -> None:
         """End the process to stop a function."""

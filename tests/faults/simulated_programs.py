@@ -242,6 +242,7 @@ class Program(Process):
         self.id = f"{number:015x}0"
         self.reply_to = f"tcp://10.0.1.1:{7000 + number}"
         self.futures: list[Future] = []
+        self.blocks: list[Any] = []
         self.is_leaving = self.was_taken_for_dead = False
         self.may_wait = False
         """Whether it acts in another thread than the one that receives."""
@@ -258,9 +259,9 @@ class Program(Process):
 
     @property
     def is_settled(self) -> bool:
-        return not self.is_up or (
-            not self.is_leaving and all(f.is_done and not f.reads for f in self.futures)
-        )
+        has_open = any(not each.is_done or each.reads for each in self.futures)
+        has_open |= any(not block.future.has_ended() for block in self.blocks)
+        return not self.is_up or not (self.is_leaving or has_open)
 
     # --- what the user does ---
 
@@ -430,6 +431,8 @@ class Program(Process):
         self.was_taken_for_dead = True
         for future in self.futures:
             future.work.may_be_cancelled |= not future.work.is_kept
+        for work in [work for block in self.blocks for work in block.works]:
+            work.may_be_cancelled = True
         if (ingress := self.world.ingress).is_up:
             ingress.handler.programs.closed(self._connection, self.world.now)
 

@@ -4,6 +4,7 @@ of the journal, and the collections of the owner's parts. Its other files see on
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from ray_sched.core.calls import records
@@ -15,6 +16,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.ingress.handler import CallHandler
+from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 from tests.core.checks import unheld
 
@@ -63,18 +65,21 @@ class Replica:
         event, ids, at, detail, values = record
         changes = []
         for position, id in enumerate(ids):
+            call = self._table.calls.get(id)
             if event == records.ADD and values[position]:  # steps have no arguments
-                changes.append(Change(ACCEPTED, id, at, values[position]))
+                items = blocks.items_in(values[position])
+                ids_of_items = blocks.ids_from(id, len(items))
+                changes += map(Change, repeat(ACCEPTED), ids_of_items, repeat(at), items)
             elif event == records.RESTORE:
                 changes.append(Change(LOADED, id, at, values[position][0]))
             elif event == events.RETRY:
-                changes.append(Change(REPEATED, id, at, error=detail[2], run=_run_of(self._table.calls[id])))
+                changes.append(Change(REPEATED, id, at, error=detail[2], run=_run_of(call)))
             elif event == events.END and values is None:
-                changes.append(Change(REFUSED, id, at))
+                changes += [Change(REFUSED, each, at) for each in blocks.ids_from(id, call.count)]
             elif event == events.END:
-                changes.append(_end_of(self._table.calls[id], at, *detail, values[position]))
+                changes += _ends_of(call, at, *detail, values[position])
             elif event in _MEANINGS:
-                changes.append(Change(_MEANINGS[event], id, at))
+                changes += [Change(_MEANINGS[event], each, at) for each in blocks.ids_from(id, call.count)]
         self._table.restore([record])
         return changes
 
@@ -87,11 +92,12 @@ def event_of(record: Record) -> str:
     return str(record[0])
 
 
-def _end_of(call: Call, at: float, outcome: int, error: str, value: Any) -> Change:
+def _ends_of(call: Call, at: float, outcome: int, error: str, value: Any) -> list[Change]:
     answer = value if isinstance(value, bytes) else value[0]
     has_attempts = call.failures + call.header.fields.repetition < call.header.options.retries
     may_repeat = has_attempts and not call.marks
-    return Change(ENDED, call.id, at, b"", outcome, error, answer, _run_of(call), may_repeat)
+    items = zip(blocks.ids_from(call.id, call.count), blocks.items_in(answer), strict=True)
+    return [Change(ENDED, id, at, b"", outcome, error, own, _run_of(call), may_repeat) for id, own in items]
 
 
 def _run_of(call: Call) -> Run | None:
@@ -102,7 +108,7 @@ def _run_of(call: Call) -> Run | None:
 def _rows(table: CallTable) -> list[tuple[Any, ...]]:
     return [
         (id, c.header.raw, c.arguments, c.came_at, c.state, _run_of(c), c.result, c.failures, c.marks,
-         c.inputs, table.unread.get(c) or None)
+         c.count, c.inputs, table.unread.get(c) or None)
         for id, c in table.calls.items()
     ]  # fmt: skip
 
@@ -117,7 +123,12 @@ def unsaved(owner: CallOwner) -> list[Record]:
 
 def runs(owner: CallOwner) -> dict[str, Run]:
     """Return the runs at our executors, by the ids of their calls."""
-    return {id: run for id, call in owner.table.calls.items() if (run := _run_of(call)) is not None}
+    return {
+        id: run._replace(number=run.number + position)
+        for call in owner.table.calls.values()
+        if (run := _run_of(call)) is not None
+        for position, id in enumerate(blocks.ids_from(call.id, call.count))
+    }
 
 
 def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
@@ -125,7 +136,7 @@ def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
     for call in owner.table.calls.values():
         if not call.is_over:
             may_lack_arguments = isinstance(call.state, (NeedsArguments, RunsSteps))
-            yield call.id, may_lack_arguments, call.state
+            yield from ((id, may_lack_arguments, call.state) for id in blocks.ids_from(call.id, call.count))
 
 
 def waits_behind_arguments(owner: CallOwner, now: float) -> bool:
@@ -163,6 +174,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "holds": [call.id for call in owner.table.forgotten if call.holders and call.id in accepted],
         "sessions": owner.sessions.by_address,
         "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
+        "blocks": owner.table.blocks,
         "timers": owner.pauses.timers,
         "DAGs": owner.dag_runs.by_name,
         "keys": results.keys._calls or results.keys.latest or results.keys._ended,

@@ -74,10 +74,11 @@ class Features(NamedTuple):
     has_many_streams: bool = False
     has_fold: bool = False
     """Slow steps that read quick parts, for which producers wait. It needs a seed with pipelines."""
+    has_maps: bool = False
 
     @classmethod
     def of(cls, seed: int) -> Features:
-        """Every other eight seeds have none. Folds have a test of their own."""
+        """Every other eight seeds have none. Folds and maps have tests of their own."""
         rng = random.Random(f"features {seed}")
         shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3
         return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])

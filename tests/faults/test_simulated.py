@@ -114,6 +114,14 @@ def test_the_guarantees_hold_while_producers_wait() -> None:
     assert SEEDS < USUAL_SEEDS or seen["a producer waits for memory"]
 
 
+def test_the_guarantees_hold_for_the_items_of_blocks() -> None:
+    seen: Counter[str] = Counter()
+    for seed in [each for each in range(SEED, SEED + SEEDS // 2) if each % 4 >= 2]:
+        seen += simulate(seed, features=Features.of(seed)._replace(has_maps=True)).world.seen
+    rare = records.SPLIT, "an answer has several items", "an item becomes a call of its own"
+    assert SEEDS < USUAL_SEEDS or [what for what in rare if not seen[what]] == []
+
+
 @pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
 def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
     seed: int, features: Features

@@ -7,6 +7,7 @@ run is a fork of this process, which has only imported the packages.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import pickle
@@ -21,6 +22,9 @@ import joblib
 import numpy  # noqa: F401
 
 from ray_sched.client.connecting import connect
+
+CHUNK_SIZES = itertools.cycle([None, 2, 7, 1])
+"""The maps of a program take turns with these."""
 
 
 def in_fork(work: Callable[[], Any]) -> Any:
@@ -66,7 +70,8 @@ class Ours:
         client = self._client
         if way in ("map", "iterator"):
             columns = [[each] * count for each in args]
-            results = client.map(function, *(columns if way == "map" else map(iter, columns)))
+            given = columns if way == "map" else map(iter, columns)
+            results = client.map(function, *given, chunksize=next(CHUNK_SIZES))
             return lambda: [*results]
         if way == "joblib":
             with client.joblib():

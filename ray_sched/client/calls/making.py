@@ -5,15 +5,16 @@ from __future__ import annotations
 import contextvars
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Final
 
 from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.arguments import ArgumentDependencies, Given, arguments_in
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.keyed import KeyedCalls
+from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
@@ -36,12 +37,16 @@ from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.core.placement.references import may_refer
 from ray_sched.errors import BadMessageError, CallCancelledError
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
+
+MAX_ITEM_BYTES: Final = 1 << 14
+"""An item of a map with larger arguments is a call of its own."""
 
 
 class CallMaker:
@@ -132,6 +137,50 @@ class CallMaker:
             self._name_needs(self.program_of_jobs(), name)
         self._sender.send_many(calls)
         return futures
+
+    def block_maker(
+        self, name: str, chunk_size: int, *, options: Options, consistency: str, timeout_s: float,
+        register: Register | None, function: bytes,
+    ) -> BlockMaker | None:  # fmt: skip
+        """Return what makes the calls of a map in blocks; None if each has to be a call of its own."""
+        counts_each = options.limit or options.lock or options.max_waiting or options.is_delayed
+        is_kept = options.key is not None or options.detached
+        if counts_each or is_kept or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
+            return None
+        what, prefix = _function_named(name), self._prefix(options)
+        of_call = self._headers.of(name, False, options, consistency, function)
+        header = of_call + pb.CallHeader(chunk_size=chunk_size).SerializeToString()
+        context = contextvars.copy_context() if self._headers.shows_prints else None
+
+        def new_future(id: str) -> Future[Any]:
+            return Future(what, id, None, *self._futures.links)
+
+        def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
+            needs, shares = ArgumentDependencies(), self._files.may_use_files(options, False)
+            given = build_arguments(what, name, item, None, needs, shares)
+            if not (needs.futures or needs.files) and given.ByteSize() <= MAX_ITEM_BYTES:
+                arguments = given.SerializeToString()
+                if not may_refer(arguments):
+                    return arguments
+            future = new_future(f"{prefix}-{next(self._numbers)}")
+            alone = self._headers.of(name, False, options, consistency, function)
+            call = OpenCall(future, alone, b"", timeout_s, register)
+            call.dependencies = needs
+            return partial(self._start, call, given, options)
+
+        def send(items: list[bytes]) -> OpenCall:
+            future = new_future(f"{prefix}-{next(self._numbers)}")
+            if len(items) == 1:
+                call = OpenCall(future, header, items[0], timeout_s, register)
+            else:
+                call = OpenBlock(future, header, items, timeout_s, register, self._table, new_future)
+            call.options, call.context = options, context
+            if not self._leaving.is_planned:
+                self._leaving.plan()
+            self._sender.send_many([call])
+            return call
+
+        return BlockMaker(pack, send, self._connection.call_later)
 
     def call_dag(
         self,

@@ -107,6 +107,7 @@ class Calls:
 
         self.call_function = maker.call_function
         self.call_many = maker.call_many
+        self.block_maker = maker.block_maker
         self.call_dag = maker.call_dag
         self.send = maker.send
         self.program_of_jobs = maker.program_of_jobs

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.large_results import LargeResults
+from ray_sched.client.calls.open_block import OpenBlock, call_of
 from ray_sched.client.calls.open_call import Check, OpenCall, OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
@@ -90,6 +91,7 @@ class Finder:
         return future
 
     def _own(self, name: str) -> Future[Any] | None:
+        call_of(name, self._table)
         for future, call in self._table.unfinished.copy().items():
             if name in (future.id, future.id.partition(".")[0], call.options.key):
                 return future
@@ -184,11 +186,14 @@ class Finder:
             if isinstance(reply, RaySchedError) or any(reply[1:]):
                 self._connection.call_later(ASK_AGAIN_S, partial(self._resume, names))
                 return
-            states = parse(pb.CallStates, reply[0]).states
+            found = parse(pb.CallStates, reply[0])
             for name, (call, was_accepted, sent_at) in calls.items():
                 if sent.get(name) is not call or call.sent_at != sent_at:
                     continue
-                if name in states:
+                if isinstance(call, OpenBlock):
+                    for item in call.all_but(found.items):
+                        self._on_unknown(item.future.id, item, was_accepted)
+                elif name in found.states:
                     call.is_accepted = True
                 else:
                     self._on_unknown(name, call, was_accepted)

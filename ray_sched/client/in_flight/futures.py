@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from ray_sched.client.calls.open_block import OpenBlock
 from ray_sched.client.calls.open_call import OpenCalls
 from ray_sched.client.future import Future
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
@@ -83,6 +84,10 @@ class Futures:
         sent = self._table.sent.get(future.id)
         call = self._table.unfinished.get(future, sent)
         if call is None or self.is_forked or (sent and not self._channel.can_cancel()):
+            return False
+        if isinstance(call, OpenBlock):  # each item gets its answer: some may run
+            call.is_cancelled = True
+            self.cancel(future.id, force, call.timeout_s)
             return False
         call.held, is_cancelled = [], False
         try:

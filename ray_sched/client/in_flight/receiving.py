@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.client.calls.large_results import LargeResults
+from ray_sched.client.calls.open_block import Answer, block_with, call_of
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.future import LargeResult
@@ -22,8 +23,8 @@ from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
-from ray_sched.serialization.values import error_in
-from ray_sched.wire import answer_forms
+from ray_sched.serialization.values import error_in, may_be_error
+from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -66,7 +67,7 @@ class AnswerReader:
         try:
             while progress:
                 each = progress.popleft()
-                if (call := self._table.sent.get(each.id)) is not None:
+                if (call := call_of(each.id, self._table)) is not None:
                     try:
                         _on_progress(call, each.progress)
                     except Exception as error:
@@ -81,15 +82,13 @@ class AnswerReader:
         table, sent = self._table, self._table.sent
         while results:
             id, answer = results[0]
-            if (call := sent.get(id)) is None:
-                if answer_forms.is_blob(answer):
-                    self._large_results.release(id)
-                elif answer in _ORDERS:
-                    self._on_order(id, None, answer)
+            if (call := sent.get(id)) is None or answer.startswith(blocks.PREFIX):
+                of_items = self._on_answer_without_call(id, answer)
                 results.popleft()
+                results.extendleft(reversed(of_items))
                 continue
             try:
-                if call.held is None and answer_forms.is_result(answer) and not _may_be_error(answer):
+                if call.held is None and answer_forms.is_result(answer) and not may_be_error(answer):
                     table.finish(call, answer)
                 else:
                     self._on_answer(call, answer)
@@ -100,6 +99,19 @@ class AnswerReader:
                     table.unfinished[call.future] = sent[id] = call
                 raise
             results.popleft()
+
+    def _on_answer_without_call(self, id: str, answer: bytes) -> list[Answer]:
+        """Take an answer for a block, or for a call that has ended. Return the answers of those items that
+        are calls of their own."""
+        if (found := block_with(id, self._table)) is not None:
+            block, position = found
+            if block.outcomes[position] is None or blocks.is_block(answer):
+                return block.take(position, answer)
+        if answer_forms.is_blob(answer):
+            self._large_results.release(id)
+        elif answer in _ORDERS:
+            self._on_order(id, None, answer)
+        return []
 
     def _on_answer(self, call: OpenCall, answer: bytes) -> None:
         call.is_accepted = True
@@ -173,7 +185,7 @@ class AnswerReader:
     def _makes_again(self, call: OpenCall, result: bytes | Lattice) -> bool:
         try:
             raw = result if isinstance(result, bytes) else payload_of(result)
-            value = parse(cb.Value, raw if _may_be_error(raw) else b"")
+            value = parse(cb.Value, raw if may_be_error(raw) else b"")
             refused = error_in(value)
             if refused is None:
                 return False
@@ -194,7 +206,3 @@ def _on_progress(call: OpenCall, progress: cb.Progress) -> None:
     elif call.context is not None:
         call.printed = call.printed or {}
         call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
-
-
-def _may_be_error(result: bytes) -> bool:
-    return result.find(b"ERROR", 0, 64) >= 0

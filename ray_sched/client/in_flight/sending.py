@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.client.calls import inputs
+from ray_sched.client.calls.open_block import OpenBlock
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
@@ -166,6 +167,10 @@ class Sender:
         if self._table.sent.get(call.future.id) is not call:
             return
         if isinstance(reply, TimedOutError) and _was_resumed(call):
+            return
+        if isinstance(call, OpenBlock):
+            for item in call.all_but({}):
+                self.on_refused(item, reply)
             return
         try:
             response_in(reply, f"call {call.future.what}")

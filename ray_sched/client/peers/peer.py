@@ -47,6 +47,8 @@ class Peer:
     """Whether all executors load a function from several parts, or from a call's header."""
     takes_aliases = True
     """Whether it finds inputs whose names are not their ids."""
+    takes_blocks = False
+    """Whether it takes the items of a map in blocks."""
 
     def __init__(
         self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True

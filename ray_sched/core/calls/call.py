@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
@@ -129,6 +129,7 @@ class Header:
         """True if an original client has made the call."""
         self.is_followed = self.is_kept or self.is_ruled
         """Whether others are told of its transitions."""
+        self.is_of_map, self.chunk_size = fields.HasField("chunk_size"), fields.chunk_size
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
@@ -165,8 +166,8 @@ class Call:
     """Only `CallTable` changes the fields up to `inputs`. Times are seconds of the node's monotonic clock."""
 
     __slots__ = (  # noqa: RUF023  # in the order of their meaning
-        "id", "header", "arguments", "came_at", "state", "run", "result", "failures", "marks", "latest",
-        "inputs", "turn", "queue", "holders", "input_bytes", "notes",
+        "id", "header", "arguments", "count", "came_at", "state", "run", "result", "failures", "marks",
+        "latest", "inputs", "turn", "queue", "holders", "input_bytes", "notes",
     )  # fmt: skip
 
     def __init__(
@@ -176,10 +177,12 @@ class Call:
         self.header = header
         self.arguments = arguments
         """Serialized, as in `Batch`. Empty once they cannot be needed again."""
+        self.count = 1
+        """How many items it has, if it is a block of a map: see `wire/blocks.py`."""
         self.came_at = came_at
         self.state: State = IN_QUEUE
         self.run = 0
-        """The number of its run, while it is `Sent`."""
+        """The number of its run while it is `Sent`. The further items of a block have the next numbers."""
         self.result = NO_RESULT
         """Set while it is `Ended`."""
         self.failures = 0
@@ -269,3 +272,8 @@ class Call:
     def sent_at(self) -> float | None:
         """Return when its latest attempt began; None if there was none."""
         return next((each.at for each in self.history() if each.event in (SEND, EXPAND)), None)
+
+
+def count_of(calls: Sequence[Call]) -> int:
+    """Return how many calls these records with one header are. Each item of a block is one."""
+    return sum([call.count for call in calls]) if calls[0].header.is_of_map else len(calls)

@@ -12,11 +12,11 @@ but not detached ones. A program that is only silent keeps its calls, because it
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, count_of
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
@@ -58,15 +58,15 @@ class CountsByProgram(dict[str, int]):
     def add(self, calls: Sequence[Call], sign: int) -> None:
         """Count calls, or take them off with a `sign` of -1."""
         if len(calls) == 1:
-            self._change(program_of(calls[0].id), sign)
+            self._change(program_of(calls[0].id), sign * calls[0].count)
             return
         ids = [call.id for call in calls]
         first = program_of(min(ids))
         if first and first == program_of(max(ids)):
-            self._change(first, sign * len(ids))
+            self._change(first, sign * count_of(calls))
             return
-        for program, number in Counter(map(program_of, ids)).items():
-            self._change(program, sign * number)
+        for call in calls:
+            self._change(program_of(call.id), sign * call.count)
 
     def _change(self, program: str, added: int) -> None:
         if after := self.pop(program, 0) + added:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, CallerId
+from ray_sched.core.calls.call import Call, CallerId, count_of
 from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.core.sorted_items import SortedItems
 
@@ -123,6 +123,17 @@ class CallQueue:
         if len(priorities) > 1:
             priorities.on_changed(header.priority)
 
+    def add_behind(self, call: Call, others: Sequence[Call]) -> None:
+        """Add calls with the header of a waiting one, directly behind it."""
+        calls = self._calls[call.header.depth][call.header.priority][call.turn][call.header.name]
+        before = calls.index(call) + 1
+        calls.rotate(-before)
+        calls.extendleft(reversed(others))
+        calls.rotate(before)
+        for other in others:
+            other.queue = self
+        self.count += len(others)
+
     def first(self) -> Call:
         """Return the call whose turn it is. Raises KeyError if the queue is empty."""
         priorities = self._calls[self.deepest]
@@ -151,7 +162,8 @@ class CallQueue:
         self._calls[call.header.depth][call.header.priority][call.turn][call.header.name].remove(call)
 
     def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
-        """Remove a call, and up to `most` in all with its header if it is the first of its function.
+        """Remove a call, and up to `most` in all with its header if it is the first of its function. Each
+        item of a block counts.
 
         If it `is_turn`, the other functions and clients come next.
         """
@@ -161,13 +173,17 @@ class CallQueue:
         functions = turns[call.turn]
         calls = functions[header.name]
         taken, size, call.queue = [call], len(call.arguments) + call.input_bytes, None
-        while calls and (
-            not calls[0].queue or (len(taken) < most and size < MAX_TAKEN_BYTES and calls[0].header is header)
-        ):
-            if (following := calls.popleft()).queue:
+        room = most - call.count
+        while calls:
+            following = calls[0]
+            if following.queue:
+                if following.count > room or size >= MAX_TAKEN_BYTES or following.header is not header:
+                    break
                 following.queue = None
                 taken.append(following)
+                room -= following.count
                 size += len(following.arguments) + following.input_bytes
+            calls.popleft()
         while calls and not calls[-1].queue:
             calls.pop()
         self._taken += is_turn
@@ -257,6 +273,7 @@ class WaitingCalls:
         self.by_function: dict[FunctionKey, FunctionQueue] = {}
         """Only those that have calls."""
         self.count = 0
+        """Each item of a block counts."""
         self.number: dict[tuple[bool, str, str], int] = {}
         """The same by `is_dag`, name and kind."""
         self.bytes = 0
@@ -285,6 +302,13 @@ class WaitingCalls:
         queue.add(calls, first)
         self._count(queue, calls, 1)
 
+    def on_split(self, parts: Sequence[Call], bytes_before: int) -> None:
+        """Let the parts of a block wait in its place, if it waits. It is the first part itself."""
+        if isinstance(queue := parts[0].queue, CallQueue):
+            queue.add_behind(parts[0], parts[1:])
+            self.bytes += sum([len(part.arguments) for part in parts]) - bytes_before
+            self._count_arrivals(parts[1:], 1)
+
     def take(self, queue: CallQueue, call: Call, most: int) -> list[Call]:
         """Take the call that `first` or `first_of` has returned, and up to `most` in all with its header."""
         calls = queue.take(call, most, True)
@@ -300,7 +324,7 @@ class WaitingCalls:
             self._count(queue, queue.take(call, 1, False), -1)
 
     def _count(self, queue: CallQueue, calls: Sequence[Call], sign: int) -> None:
-        header, added = calls[0].header, sign * len(calls)
+        header, added = calls[0].header, sign * count_of(calls)
         self.count += added
         self.bytes += sign * sum([len(call.arguments) for call in calls])
         self.by_program.add(calls, sign)

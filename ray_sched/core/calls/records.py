@@ -38,7 +38,7 @@ from ray_sched.core.placement.executor import Address
 Record = tuple[str, list[str], float, Any, Any]
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
-ITEM, READ, DROP = "item", "read", "drop"
+ITEM, READ, DROP, SPLIT = "item", "read", "drop", "split"
 """The events of records that are no transitions."""
 
 _HELD: Final[dict[str, type[State]]] = {

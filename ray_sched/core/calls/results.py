@@ -30,7 +30,7 @@ from ray_sched.core.calls.keys import CallKeys
 from ray_sched.core.calls.states import STORE, Ended, Forgotten, HandedOver
 from ray_sched.core.calls.table import CallTable
 from ray_sched.serialization.values import failure
-from ray_sched.wire import answer_forms
+from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -166,6 +166,11 @@ class Results:
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
         """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
         is_own = resumes and to[0] == call.header.caller and name == call.id
+        if call.count > 1 and not is_own:  # an item of a block, which has ended
+            position = blocks.place_of(name)[1] - blocks.place_of(call.id)[1]
+            for answer in blocks.items_in(call.answer)[position : position + 1] if call.has_ended else ():
+                self.callers.answer(to, [name], [answer], now, [call])
+            return
         blob = self._blobs.of.get(call) if is_own and not call.header.is_stored else None
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:

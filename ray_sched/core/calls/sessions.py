@@ -46,7 +46,7 @@ class ExecutorSession:
         self.address = address
         self.id = id
         self.calls: dict[int, Call] = {}
-        """Its calls, by the numbers of their runs, in order."""
+        """Its calls, by the numbers of their runs. A block is here by that of its first item."""
         self.cancelled: dict[int, pb.Cancellation.Scope] = {}
         """The runs among them that have to stop."""
         self.sent = sent
@@ -178,7 +178,7 @@ class Sessions:
             assert isinstance(call.state, Sent)
             session = self.of(call) or self._begin(call.state.executor, call.state.session, now)
             session.calls[call.run] = call
-            session.sent = max(session.sent, call.run)
+            session.sent = max(session.sent, call.run + call.count - 1)
             if CANCEL in call.marks:
                 scopes = (each.scope for each in call.history() if each.scope is not None)
                 session.cancelled[call.run] = next(scopes, pb.Cancellation.RUNNING)
@@ -189,11 +189,11 @@ class Sessions:
         self, session: ExecutorSession, calls: Sequence[Call], constant: bytes, run: pb.Run
     ) -> list[int]:
         """Send a `Run` with these calls, and return their numbers. `constant` has its other fields."""
-        first = session.sent + 1
-        session.sent += len(calls)
-        numbers = [*range(first, session.sent + 1)]
-        session.calls.update(zip(numbers, calls, strict=True))
-        run.session, run.first = session.id, first
+        run.session, run.first, numbers = session.id, session.sent + 1, []
+        for call in calls:
+            numbers.append(number := session.sent + 1)
+            session.calls[number] = call
+            session.sent += call.count
         self._effects.to_executors.append((session.address, constant + run.SerializeToString(), RUN))
         return numbers
 
@@ -202,7 +202,7 @@ class Sessions:
         first, reports = session.sent + 1, session.reports
         receipt = pb.Receipt(received=reports.received, seen=reports.seen)
         run = pb.Run(
-            session=session.id, first=first, receipt=receipt, oldest=next(iter(session.calls), first)
+            session=session.id, first=first, receipt=receipt, oldest=min(session.calls, default=first)
         )
         session.confirmed = reports.received
         self._effects.to_executors.append((session.address, run.SerializeToString(), RUN))

@@ -13,9 +13,9 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls import records
-from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, header_of
+from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, count_of, header_of
 from ray_sched.core.calls.programs import CountsByProgram
-from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, REWRITE, Record
+from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, REWRITE, SPLIT, Record
 from ray_sched.core.calls.states import (
     END,
     FORGET,
@@ -36,6 +36,7 @@ from ray_sched.core.calls.states import (
     Transition,
 )
 from ray_sched.core.stats.tallies import Tallies
+from ray_sched.wire import blocks
 from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.calls_pb2 import Cancellation
 
@@ -77,6 +78,34 @@ class HeldCalls:
             self.by_program.add([call], -1)
 
 
+class BlockIndex(dict[str, dict[int, Call]]):
+    """The parts of each block that are in the table: by root, and by the position of their first item."""
+
+    def add(self, calls: Iterable[Call]) -> None:
+        for call in calls:
+            root, position = blocks.place_of(call.id)
+            if root:
+                self.setdefault(root, {})[position] = call
+
+    def discard(self, call: Call) -> None:
+        root, position = blocks.place_of(call.id)
+        if (parts := self.get(root)) is not None:
+            parts.pop(position, None)
+            if not parts:
+                del self[root]
+
+    def with_item(self, id: str) -> Call | None:
+        """Return the part that has the item with this id."""
+        root, position = blocks.place_of(id)
+        parts = self.get(root, {}).items()
+        return next((call for first, call in parts if first <= position < first + call.count), None)
+
+    def parts_of(self, root: str) -> list[Call]:
+        """Return the parts of a block, the last one first."""
+        parts = self.get(root, {})
+        return [parts[first] for first in sorted(parts, reverse=True)]
+
+
 class CallTable:
     """`on_ruled` gets each call with a lock or a limit after its transitions, and must make none itself."""
 
@@ -90,6 +119,7 @@ class CallTable:
         self.calls: dict[str, Call] = {}
         """By id, the oldest first."""
         self.held = HeldCalls()
+        self.blocks = BlockIndex()
         self.records: list[Record] = []
         """What the journal does not have yet. It has to be written before any effect of these changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
@@ -120,7 +150,29 @@ class CallTable:
             self.changed.update(dict.fromkeys(calls))
         if header.has_files:
             self.with_files.update(dict.fromkeys(calls))
+        if header.is_of_map:
+            self._add_blocks(calls)
         return calls
+
+    def _add_blocks(self, calls: list[Call]) -> None:
+        for call in calls:
+            call.count = blocks.count_in(call.arguments or call.answer)
+        self.blocks.add(calls)
+
+    def split(self, call: Call, sizes: list[int], now: float) -> list[Call]:
+        """Split an open block into parts with so many items, and return them. It is the first part itself."""
+        items, (root, first) = blocks.items_in(call.arguments), blocks.place_of(call.id)
+        parts, start = [call], sizes[0]
+        for size in sizes[1:]:
+            id, arguments = blocks.item_id(root, first + start), blocks.joined(items[start : start + size])
+            part = self.calls[id] = Call(id, call.header, arguments, call.came_at, call.turn)
+            part.count, part.state, part.run, part.latest = size, call.state, call.run + start, call.latest
+            parts.append(part)
+            start += size
+        call.count, call.arguments = sizes[0], blocks.joined(items[: sizes[0]])
+        self.blocks.add(parts)
+        self.records.append((SPLIT, [part.id for part in parts], now, None, sizes))
+        return parts
 
     def load_paused(self, call: Call, failures: int, state: Paused, now: float) -> None:
         """Add a job that has only been a row so far. Its id must not be in the table."""
@@ -145,6 +197,7 @@ class CallTable:
         """Remove a call in any state, if it is there, while the table is restored. This makes no record."""
         if (call := self.calls.pop(id, None)) is not None:
             self.held.discard(call)
+            self.blocks.discard(call)
             self.unread.pop(call, None)
 
     def set_inputs(self, calls: Sequence[Call], inputs: list[tuple[str, ...]], now: float) -> None:
@@ -218,12 +271,14 @@ class CallTable:
                     call.arguments = b""
                     self._note_files(call)
         if event == END and calls and not calls[0].header.is_step:
-            self.ended += len(calls)
+            self.ended += count_of(calls)
             self.latest_ended.extend(calls)
 
     def _remove(self, calls: Sequence[Call], event: str, state: State) -> None:
         for call in calls:
             del self.calls[call.id]
+            if call.header.is_of_map:
+                self.blocks.discard(call)
             if call.arguments:
                 self._note_files(call)
             call.state, call.result, call.arguments = state, NO_RESULT, b""
@@ -306,6 +361,8 @@ class CallTable:
             self.set_inputs([self.calls[id] for id in ids], values, at)
         elif event == REWRITE:
             self.rewrite(self.calls[ids[0]], header_of(detail), values, at)
+        elif event == SPLIT:
+            self.split(self.calls[ids[0]], values, at)
         elif event == ITEM:
             self.add_item(self.calls[ids[0]], detail, values, at)
         elif event == READ:
@@ -327,6 +384,8 @@ class CallTable:
         records.set_fields(call, fields)
         self.calls[call.id] = call
         self.held.update(call)
+        if call.header.is_of_map:
+            self._add_blocks([call])
 
 
 def _check(calls: Sequence[Call], event: str, state: State) -> None:

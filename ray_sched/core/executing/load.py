@@ -16,6 +16,8 @@ LATE_S: Final = 0.05
 """A function is late if it takes this much longer than usual."""
 CHANGE: Final = 1.5
 """A run time is reported again when it has changed by this factor."""
+KEPT: Final = 0.8
+"""The weight that a usual run time keeps after one further run."""
 OVERHEAD_US: Final = 1.0
 """Is added to each run time, so that none is 0."""
 FUNCTIONS: Final = 10_000
@@ -88,10 +90,11 @@ class ExecutorLoad:
         usual_s = self.usual_s(function)
         return LATE_S + (calls * usual_s if usual_s < LONG_US / 1e6 else 0.0)  # a new or long one has none
 
-    def ran(self, function: str, seconds: float, now: float) -> None:
+    def ran(self, function: str, seconds: float, now: float, calls: int = 1) -> None:
+        """Count so many runs of a function, which have taken this time together."""
         self._has_run = True
         self._unreported_s += seconds
-        run_us = 1e6 * seconds + OVERHEAD_US
+        run_us = 1e6 * seconds / calls + OVERHEAD_US
         if run_us > LONG_US:
             run_us = LONG_US
         usual = self._usual_us.get(function, run_us)
@@ -100,7 +103,7 @@ class ExecutorLoad:
             usual = min(usual, run_us)
         elif function not in self._usual_us:
             self._ran_once.add(function)
-        usual = self._usual_us[function] = usual * (run_us / usual) ** 0.2
+        usual = self._usual_us[function] = usual * (run_us / usual) ** (1 - KEPT**calls)
         reported = self._reported_us.get(function)
         if reported is None or not reported / CHANGE <= usual <= reported * CHANGE:
             self._unreported_us[function] = round(usual)

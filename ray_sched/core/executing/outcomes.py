@@ -100,6 +100,7 @@ class Outcomes:
                 outcomes.setdefault((session, number), None)
             elif kind == RESULT:
                 outcomes[session, number] = pb.Outcome(run=number, value=rest[0])
+                outcomes.update({(session, following): None for following in rest[1:]})
             else:
                 report = pb.Report.FromString(rest[0])
                 schedulers[session].next.progress.extend(report.progress)
@@ -213,21 +214,39 @@ class Outcomes:
         self._save((STARTED, request.owner.session, request.number))
         return request.number in request.owner.open
 
-    def succeed(self, request: RunRequest, value: bytes) -> None:
-        """As `end`, for a result with nothing to store."""
+    def succeed(self, request: RunRequest, value: bytes, following: RunRequest | None = None) -> None:
+        """As `end`, for a result with nothing to store. Then `start` the following request of its block,
+        with the same record."""
         scheduler, number = request.owner, request.number
         if scheduler.open.pop(number, None) is not None:
             scheduler.runs.append(number)
             scheduler.values.append(value)
             self.has_news = scheduler.has_news = True
+            if following is not None and following.owner is scheduler:
+                following.is_started = True
+                self._save((RESULT, scheduler.session, number, value, following.number))
+                return
             if len(value) <= MAX_SAVED_BYTES:
                 self._save((RESULT, scheduler.session, number, value))
+        if following is not None:
+            self.start(following)
 
     def end(self, request: RunRequest, outcome: pb.Outcome) -> None:
         """Give a run its outcome, unless it has one."""
         if request.owner.open.pop(request.number, None) is not None:
             outcome.run = request.number
             self._add(request.owner, pb.Report(outcomes=[outcome]))
+
+    def give_back(self, requests: Iterable[RunRequest]) -> None:
+        """Report that runs will not start here. Those with consecutive numbers share an entry."""
+        for request in requests:
+            scheduler, number = request.owner, request.number
+            if scheduler.open.pop(number, None) is None:
+                continue
+            if (missed := scheduler.next.missed) and missed[-1] == number - 1:
+                missed[-1] = number
+            else:
+                self._miss(scheduler, number, number)
 
     def progress(self, request: RunRequest, progress: cb.Progress) -> None:
         if request.number in request.owner.open:

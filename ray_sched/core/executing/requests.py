@@ -47,6 +47,9 @@ class RunHeader(Header):
             self.is_stored or self.is_kept or self.is_continued
         )
         """Whether only the calling program reads the result, which has its own modules and files."""
+        has_extras = self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or pin
+        self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
+        """Whether its requests are items of a map that need nothing but their arguments."""
         self.stay_bytes = self._stay_bytes() if takes_blobs else 0
         """A result of this size or more is a blob; 0: none is."""
 
@@ -119,6 +122,11 @@ class RunRequest:
     def names(self) -> tuple[str, ...]:
         """The names under which `ray-sched why` finds the request."""
         return self.id, self.function, self.header.dag, self.header.to.key
+
+    @property
+    def size(self) -> int:
+        """The bytes of its arguments."""
+        return len(self._arguments)
 
     @property
     def attempt(self) -> int:

@@ -53,6 +53,10 @@ class RunLog:
         self._number += 1
         self._runs.append((self._number, id, function, dag, ended_unix_s - run_s, run_s, *failed, arguments))
 
+    def skip(self, count: int) -> None:
+        """Count runs that get no entries."""
+        self._number += count
+
     def restore(self, runs: Sequence[FinishedRun]) -> None:
         """Add the runs of the process before. The last one, which nobody has seen yet, counts as new."""
         for number, run in enumerate(runs, 2 - len(runs)):
@@ -62,5 +66,5 @@ class RunLog:
     def after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
         """Return the runs that followed the run with this number; if there are too many, the latest ones."""
         missing = min(self._number - number, most)
-        runs = list(self._runs)
-        return [FinishedRun(*run) for run in runs[-missing:]] if missing > 0 else []
+        latest = list(self._runs)[-missing:] if missing > 0 else []
+        return [run for run in map(FinishedRun._make, latest) if run.number > number]

@@ -194,6 +194,22 @@ class ExecutorQueue:
         is_alike = ready and ready[0].header is request.header and ready[0].batch is None
         return Run((ready.popleft(),), False) if is_alike else None
 
+    def next_item(self, request: RunRequest) -> RunRequest | None:
+        """As `next_alike`, for the items of a block. One that was cancelled stays."""
+        ready = self._ready
+        is_alike = ready and ready[0].header is request.header and ready[0].batch is None
+        return ready.popleft() if is_alike and not ready[0].is_cancelled else None
+
+    def has_late_block(self, received_before: float) -> bool:
+        """Return whether the next request is an item of a block that came before this time, and whose size
+        the Ingress has chosen. Any thread may call this."""
+        try:
+            request = self._ready[0]
+        except IndexError:
+            return False
+        header, owner = request.header, request.owner
+        return header.is_of_map and not header.chunk_size and owner.received_at < received_before
+
     def next_work(self, least_depth: int = 0) -> Work | None:
         """Take the next piece of work off the queue, if there is any. Calls that are less deep than
         `least_depth` stay."""

@@ -147,6 +147,11 @@ class Accepting:
                 refusals += self._submit_one(header, id, own, tuple(needed), now, turn)
         return refusals
 
+    def why_no_room(self, header: Header, arguments: list[bytes], now: float) -> QueueFullError | None:
+        """Return the error if not all of these new calls may wait."""
+        fitting = self._fitting(header, arguments, now, is_held=True)
+        return None if fitting == len(arguments) else self._why_full(header, fitting)
+
     def _submit_one(
         self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
     ) -> Refusals:

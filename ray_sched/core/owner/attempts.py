@@ -52,7 +52,7 @@ from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.policies import Rng
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.serialization.values import failure
-from ray_sched.wire import answer_forms
+from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 from ray_sched.wire.codec import code_of, parse
@@ -151,6 +151,8 @@ class Attempts:
         if state.kind == Outcome.DONE and header.is_continued and not header.is_step:
             self._continue(call, result.answer, now)
             return
+        if call.count > 1:  # each item of a block gets this error
+            result = Result(blocks.joined([result.answer] * call.count))
         self._table.transition([call], END, now, state, results=[result])
         if header.is_step:
             self._inputs.on_over([call], now)

@@ -13,6 +13,7 @@ from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.mode import STOPS
 from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.owner.splitting import Splitting
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Cancellation, Outcome
@@ -28,6 +29,7 @@ class Cancellations:
         pauses: Pauses,
         dag_runs: DagRuns,
         attempts: Attempts,
+        splitting: Splitting,
     ) -> None:
         self._table = table
         self._waiting = waiting
@@ -36,6 +38,7 @@ class Cancellations:
         self._pauses = pauses
         self._dag_runs = dag_runs
         self._attempts = attempts
+        self._splitting = splitting
 
     def cancel(self, call: Call, scope: Cancellation.Scope, now: float) -> bool:
         """Cancel a call as far as `scope` allows. Return whether it was still waiting."""
@@ -44,7 +47,8 @@ class Cancellations:
         if phase == DONE or (has_begun and scope == Cancellation.WAITING):
             return False
         if isinstance(call.state, (Sent, HandedOver)):
-            self._stop_run(call, scope, now)
+            for item in self._splitting.into_items(call, now):
+                self._stop_run(item, scope, now)
             return False
         run = self._dag_runs.of_call(call)
         self._waiting.remove(call)

@@ -14,7 +14,7 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, count_of
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.inputs import Inputs
@@ -28,6 +28,7 @@ from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.notices import Notices, ToPause, Unsendable
 from ray_sched.core.owner.pacing import Pacing
+from ray_sched.core.owner.splitting import Splitting, run_of_blocks
 from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
@@ -82,6 +83,7 @@ class Dispatcher:
         rng: Rng,
     ) -> None:
         self.waiting = WaitingCalls()
+        self.splitting = Splitting(table, self.waiting, sessions)
         self.arrivals = Arrivals()
         self.plans: dict[str, Plan] = {}
         self.codes: dict[str, int] = {}
@@ -188,6 +190,8 @@ class Dispatcher:
             self._reserves[queue.kind].note(call.turn, run_us, now)
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
+        if header.is_of_map and type(queue) is FunctionQueue:
+            calls = [item for each in calls for item in self.splitting.into_items(each, now)]
         self.waiting.add(queue, calls, first)
 
     def _is_chain_for_ours(self, call: Call, plan: Plan, is_new: bool, again: bool, now: float) -> bool:
@@ -400,18 +404,27 @@ class Dispatcher:
         if executor is None:
             return False
         if not executor.reports:
+            self.splitting.shorten(call, 1, now)
             self._hand_over_call(queue, call, executor, now)
             return True
         is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
         if is_producer:  # it fills the executor, or a slow round trip would let many pass unchecked
             is_alone, run_us = True, max(run_us, executors.room_us(executor))
-        most = 1 if is_alone else self._choice.share_of(executor, run_us, self.waiting.count)
+        most = 1 if is_alone else self._most_for(executor, call, run_us, now)
         calls = self.waiting.take(queue, call, most)
         self._send_runs(calls, functions, executor, now)
-        executors.add_runs(executor, run_us, len(calls), now)
+        executors.add_runs(executor, run_us, count_of(calls), now)
         executor.client = call.turn
         self._choice.set_last(header.name, executor)
         return True
+
+    def _most_for(self, executor: Executor, call: Call, run_us: int, now: float) -> int:
+        """Return how many calls an executor gets at once. A block with more items is split."""
+        if not call.header.is_of_map:
+            return self._choice.share_of(executor, run_us, self.waiting.count)
+        most = self._choice.items_for(executor, call.header, run_us, self.waiting.count)
+        self.splitting.shorten(call, most, now)
+        return most
 
     def _executor_of_lock(self, call: Call, kind: str) -> Executor | None:
         """Return the executor that ran the last call with this lock, if it is idle."""
@@ -476,10 +489,12 @@ class Dispatcher:
             for call in calls:
                 self._count(call.header, functions, [executor], 1, now)
         else:
-            self._count(header, functions, [executor] * len(functions), len(calls), now)
+            self._count(header, functions, [executor] * len(functions), count_of(calls), now)
 
     def _run_of(self, calls: list[Call], executor: Executor, is_batch: bool, now: float) -> pb.Run:
         """Return the fields of a run that differ between calls. A step has the id of its DAG call."""
+        if calls[0].header.is_of_map and any([call.count > 1 for call in calls]):
+            return run_of_blocks(calls)
         if calls[0].header.is_step or is_batch:
             wholes, arguments = [*map(self._dag_runs.whole, calls)], [*map(self._arguments_of, calls)]
         else:

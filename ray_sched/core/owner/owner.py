@@ -35,6 +35,7 @@ from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.owner.release_options import with_release
 from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
+from ray_sched.core.owner.splitting import may_be_one_record
 from ray_sched.core.owner.steps import StepEnds
 from ray_sched.core.owner.stopping import Stopping
 from ray_sched.core.owner.storing import Storing
@@ -43,6 +44,8 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules, Start
 from ray_sched.core.policies import Policy, Rng
 from ray_sched.core.slices import Work, finish
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -92,11 +95,12 @@ class CallOwner:
             effects, policy, rng,
         )  # fmt: skip
         plans, waiting = dispatcher.plans, dispatcher.waiting
+        self._splitting = splitting = dispatcher.splitting
         self.attempts = attempts = Attempts(
             mode, table, results, given, inputs, pauses, dag_runs, plans, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
-            table, waiting, sessions, results.keys, pauses, dag_runs, attempts
+            table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitting
         )
         self._admission = admission = Admission(
             config, mode, table, pauses, inputs, pacing, rules, dag_runs, dispatcher, attempts, cancellations
@@ -107,8 +111,9 @@ class CallOwner:
             attempts, admission, given,
         )  # fmt: skip
         self._reports = RunReports(
-            table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts
-        )
+            table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts,
+            splitting,
+        )  # fmt: skip
         self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
         self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
         self._restoring = Restoring(
@@ -139,8 +144,16 @@ class CallOwner:
             yield cost
 
     def find(self, name: str) -> Call | None:
-        """Return the call with this id, or the latest one with this key. `Ledger.find` reads rows, too."""
-        return self.table.calls.get(name) or self.results.keys.latest.get(name)
+        """Return the call with this id, or the latest one with this key. `Ledger.find` reads rows, too.
+
+        For an item of a map, this may be the block that has it.
+        """
+        table = self.table
+        return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
+
+    def alone(self, call: Call, name: str, now: float) -> Call:
+        """Return what `find` has found for this name. An item of an open block becomes a call of its own."""
+        return call if call.count == 1 or call.has_ended else self._splitting.take_item(call, name, now)
 
     def new_id(self) -> str:
         """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
@@ -165,6 +178,39 @@ class CallOwner:
         the calls whose results it needs.
         """
         header = with_release(header, self.deployed_options)
+        if not header.is_of_map:
+            return self._submit(header, ids, arguments, now, turn, inputs)
+        refusals: Refusals = []
+        for id, own, needed in zip(ids, arguments, inputs or [()] * len(ids), strict=True):
+            if blocks.is_block(own):
+                refusals += self._submit_block(header, id, own, now, turn)
+            elif self.find(id) is None:
+                refusals += self._submit(header, [id], [own], now, turn, [needed] if needed else ())
+        return refusals
+
+    def _submit_block(self, header: Header, root: str, block: bytes, now: float, turn: CallerId) -> Refusals:
+        """Accept all items or none: an answer for one item tells the client that the group has all."""
+        try:
+            items = blocks.items_in(block)
+        except BadMessageError as error:
+            return [(root, error)]
+        if not 1 < len(items) <= blocks.MAX_ITEMS or blocks.is_nested(block, items):
+            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} plain items"))]
+        if root in self.table.blocks:
+            return []
+        if (full := self._accepting.why_no_room(header, items, now)) is not None:
+            return [(root, full)]
+        first = blocks.item_id(root, 0)
+        if may_be_one_record(header):
+            refusals = self._submit(header, [first], [block], now, turn, ())
+        else:
+            refusals = self._submit(header, blocks.ids_from(first, len(items)), items, now, turn, ())
+        return [(root, error) for _, error in refusals[:1]]
+
+    def _submit(
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId,
+        inputs: Sequence[Sequence[str]],
+    ) -> Refusals:  # fmt: skip
         while True:
             refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
             self._pass_on(now)
@@ -190,6 +236,10 @@ class CallOwner:
         call = self.find(name)
         if call is None or call.header.is_step:
             return False
+        return self.cancel_record(self.alone(call, name, now), scope, now)
+
+    def cancel_record(self, call: Call, scope: pb.Cancellation.Scope, now: float) -> bool:
+        """As `cancel`, for a call or for all items of a block."""
         was_waiting = self._cancellations.cancel(call, scope, now)
         self._pass_on(now)
         return was_waiting

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls.blobs import Blobs
-from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
+from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result, count_of
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
@@ -16,6 +17,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.splitting import Splitting
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
@@ -41,6 +43,7 @@ class RunReports:
         plans: dict[str, Plan],
         dag_runs: DagRuns,
         attempts: Attempts,
+        splitting: Splitting,
     ) -> None:
         self.counts = CallCounts()
         self._table = table
@@ -53,6 +56,7 @@ class RunReports:
         self._plans = plans
         self._dag_runs = dag_runs
         self._attempts = attempts
+        self._splitting = splitting
 
     # --- executors ---
 
@@ -102,22 +106,22 @@ class RunReports:
 
     def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
         error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
-        for call in calls:
+        for call in [item for each in calls for item in self._splitting.into_items(each, now)]:
             self.counts.add(call.header.name, 0, 1)
             self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
 
     # --- runs ---
 
     def _on_report(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
-        sent = session.calls
         for progress in report.progress:
-            if (call := sent.get(progress.run)) is not None:
+            if (call := self._splitting.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
         self._on_answers(session, report, now)
         returned = []
         for outcome in report.outcomes:
-            if (call := sent.pop(outcome.run, None)) is None:
+            if (call := self._splitting.of_run(session, outcome.run, now)) is None:
                 continue
+            del session.calls[outcome.run]
             if outcome.kind == pb.Outcome.RETURNED:
                 returned.append(call)
                 if outcome.function:
@@ -125,21 +129,29 @@ class RunReports:
             else:
                 self._on_outcome(call, outcome, now)
         if report.missed:
-            returned += _take_missed(session, report)
+            returned += self._take_missed(session, report, now)
         for call in reversed(returned):  # each goes to the front of its queue
             self._attempts.give_back(call, now)
 
     def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
-        results = {
-            call: Result(answer)
-            for run, answer in zip(report.runs, report.values, strict=False)
-            if (call := session.calls.pop(run, None))
-        }
+        answers: Iterable[tuple[int, bytes]] = zip(report.runs, report.values, strict=False)
+        if self._table.blocks:
+            answers = self._splitting.answers_by_block(session, report.runs[:], report.values[:], now)
+        results = {call: Result(answer) for run, answer in answers if (call := session.calls.pop(run, None))}
         for header, group in groupby(results, _header_of):
             calls = [*group]
-            self._count(header, len(calls))
+            self._count(header, count_of(calls))
             self._attempts.succeed(calls, [results[call] for call in calls], now)
+
+    def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:
+        """Take the calls out of a session whose runs never started."""
+        missed = []
+        for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
+            self._splitting.cut_before(session, first, now)
+            self._splitting.cut_before(session, last + 1, now)
+            missed += [session.calls.pop(run) for run in sorted(session.calls) if first <= run <= last]
+        return missed
 
     def _on_progress(self, call: Call, progress: cb.Progress, now: float) -> None:
         header, whole = call.header, self._dag_runs.whole(call)
@@ -188,11 +200,3 @@ def _result_in(outcome: pb.Outcome) -> Result:
     if outcome.HasField("stored"):
         return Result(outcome.value, True, outcome.lattice_type, outcome.stored)
     return Result(outcome.value)
-
-
-def _take_missed(session: ExecutorSession, report: pb.Report) -> list[Call]:
-    """Take the calls out of a session whose runs never started."""
-    missed = []
-    for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
-        missed += [session.calls.pop(run) for run in [*session.calls] if first <= run <= last]
-    return missed

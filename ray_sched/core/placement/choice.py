@@ -14,9 +14,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from ray_sched.core.calls.call import Header
+from ray_sched.core.placement.availability import RESERVED_ROOM_US
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorPool, ExecutorTable
 from ray_sched.core.policies import Policy, Request, Rng, any_reachable
+from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import BATCH_CALLS
 
 SAMPLE_SIZE: Final = 8
@@ -24,6 +26,8 @@ SAMPLE_SIZE: Final = 8
 MAX_LAST_EXECUTORS: Final = 100_000
 WAKING_US: Final = 500
 """Calls of a batch stay together up to this run time: to wake another executor costs as much."""
+BLOCK_US: Final = 20_000
+"""The run time of a block of a map. Each block costs the Ingress as much as a single call does."""
 
 
 class Choice:
@@ -62,6 +66,19 @@ class Choice:
         run_us = max(1, run_us)
         share = max(waiting // len(table.reporting[executor.kind]), WAKING_US // run_us)
         return max(1, min(share, -(-table.room_us(executor) // run_us), BATCH_CALLS))
+
+    def items_for(self, executor: Executor, header: Header, run_us: int, waiting: int) -> int:
+        """As `share_of`, for the items of a map. Each executor gets half of its share at most, so that the
+        last blocks are small, and all executors finish together."""
+        table = self._table
+        if table.limits_calls or not self._prefers_code or executor.least_depth or not executor.reports:
+            return 1
+        if header.chunk_size:
+            return header.chunk_size
+        run_us = max(1, run_us)
+        share = max(waiting // (2 * len(table.reporting[executor.kind])), WAKING_US // run_us)
+        most_us = RESERVED_ROOM_US if executor.is_reserved else BLOCK_US
+        return max(1, min(share, most_us // run_us, MAX_ITEMS))
 
     def least_busy(self, name: str, candidates: Iterable[Executor]) -> Executor | None:
         """Return the executor for a function with batches or `setup`."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, count_of
 from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Ended, NeedsRules, State
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.stats.arrivals import MAX_NAME
@@ -61,7 +61,7 @@ class Tallies:
             tally = self._of(header)
             for call in calls:
                 waited_s = now - (call.came_at if call.latest is None else _ready_at(call))
-                tally.waited_s += waited_s
+                tally.waited_s += waited_s * call.count
                 if waited_s > tally.longest_wait_s:
                     tally.longest_wait_s = waited_s
             if event == HAND_OVER:
@@ -71,9 +71,9 @@ class Tallies:
         elif event == END and isinstance(state, Ended) and not header.is_step:
             tally = self._of(header)
             if not calls[0].is_over:  # otherwise they are counted, and their results were lost since
-                tally.calls += len(calls)
+                tally.calls += count_of(calls)
             if state.kind not in _NO_FAILURES:
-                tally.failed += len(calls)
+                tally.failed += count_of(calls)
 
     def _of(self, header: Header) -> Tally:
         name = header.fields.step.dag if header.is_step else header.name

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
+from ray_sched.core.placement.choice import BLOCK_US
 from ray_sched.executor.code.loaded_functions import PREFIX
 from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged
 from ray_sched.executor.run.run_thread import RunThread
@@ -32,6 +33,7 @@ IDLE_PAUSE_S: Final = 0.2
 """...or only this often..."""
 IDLE_S: Final = 1.0
 """...if nothing has run for this time."""
+LATE_BLOCK_S: Final = 3 * BLOCK_US / 1e6
 
 
 class IoThread:
@@ -99,7 +101,8 @@ class IoThread:
                     logger.exception("The I/O thread of executor %s goes on after an error", parts.place)
 
     def _return_calls(self, now: float) -> None:
-        """Return the calls behind a function that takes much longer than the Ingress expects."""
+        """Return the calls behind a function, or the rest of a block, that takes much
+        longer than the Ingress expects."""
         parts, running = self._parts, self._run_thread.running
         late = [
             each
@@ -107,7 +110,8 @@ class IoThread:
             if now - each.began >= parts.load.late_after_s(each.function, len(each.requests))
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
-        has_queued = (late or parts.load.async_depth) and (parts.queue.queued or parts.events.queued)
+        is_stuck = late or parts.load.async_depth or parts.queue.has_late_block(now - LATE_BLOCK_S)
+        has_queued = is_stuck and (parts.queue.queued or parts.events.queued)
         if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:
                 parts.load.is_late = any(not each.waiting_threads and each in running.all for each in late)

@@ -168,6 +168,23 @@ class Reports:
             if self._unsent_bytes >= MAX_SAVED_BYTES // 2:
                 self._load.due_at, self._load.is_due = 0.0, True
 
+    def go_on(self, request: RunRequest, value: bytes | None, following: RunRequest | None) -> None:
+        """As `end` for a small value, if there is one, and then as `start` for the following request."""
+        if value is None or following is None or self._unsent_bytes >= MAX_SAVED_BYTES // 2:
+            if value is not None:
+                self.end(request, value)
+            if following is not None:
+                self.start(following)
+            return
+        with self._lock:
+            self._unsent_bytes += len(value)
+            self.outcomes.succeed(request, value, following)
+
+    def give_back(self, requests: Sequence[RunRequest]) -> None:
+        """As `Outcomes.give_back`."""
+        with self._lock:
+            self.outcomes.give_back(requests)
+
     def progress(self, request: RunRequest, progress: cb.Progress) -> None:
         """Send an item or printed lines at once."""
         with self._lock:

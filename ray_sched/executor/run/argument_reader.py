@@ -99,6 +99,13 @@ class ArgumentReader:
                 break
         return prepared
 
+    def of_item(self, request: RunRequest) -> list[Any]:
+        """Return the arguments of a map's item, which has neither keywords, files, inputs nor references.
+
+        The caller does not hold the lock. Raises what unpickling raises.
+        """
+        return self._objects(request.arguments().values[:], request)
+
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
         try:
             if request.is_cancelled or request.is_unread:

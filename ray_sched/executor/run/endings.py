@@ -128,6 +128,13 @@ class Endings:
         if self._reports.has_mgmt:
             self._reports.function_ran(request.function, run_s)
 
+    def count_runs(self, like: RunRequest, count: int, run_s: float) -> None:
+        """As `log_run` for so many runs of the same function, but without entries in `runs`."""
+        self.runs.skip(count)
+        self.counts["calls"] += count
+        for _ in range(count if self._reports.has_mgmt else 0):
+            self._reports.function_ran(like.function, run_s)
+
     # --- results ---
 
     def _outcome(self, request: RunRequest, result: Any, is_long: bool) -> bytes | pb.Outcome:

@@ -41,6 +41,7 @@ from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
+from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
@@ -97,6 +98,7 @@ class RunThread:
         self._outcomes = parts.reports.outcomes
         self._reports.open_runs = self._open_runs
         parts.async_calls.is_busy = lambda: self.running.is_busy
+        self._blocks = BlockRunner(parts)
         self._history = parts.history
         self._release = parts.release
         self._receiving = 0
@@ -254,7 +256,7 @@ class RunThread:
         requests = self._queue.take_not_started()
         for request in requests:
             self._history.request(request, "{} goes back to the scheduler")
-            self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+        self._reports.give_back(requests)
         return bool(requests)
 
     def _handle(self, event: Event) -> None:
@@ -382,6 +384,9 @@ class RunThread:
             if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
                 caller.program = ""  # the calls that it makes must not end with one of these programs
             try:
+                if len(running.all) == 1 and (of_items := self._blocks.function_of(first)) is not None:
+                    self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
+                    return True
                 ended = parts.runner.run(run, function)
             finally:
                 running.end(function)
@@ -403,6 +408,13 @@ class RunThread:
             if parts.stopping.is_set() or (following := self._queue.next_alike(first)) is None:
                 return True
             run = following
+
+    def _ends_block(self, run: Run) -> object:
+        """Return whether something else is due before the next item of a block."""
+        parts = self._parts
+        is_worn = self._release is not None and self._is_worn(run)
+        is_crowded = self._events or parts.inbox or parts.async_calls.all
+        return is_worn or is_crowded or self._load.is_due or parts.stopping.is_set()
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs: who creates a DAG waits for them."""

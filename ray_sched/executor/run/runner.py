@@ -40,7 +40,7 @@ from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.running import RunningFunction
 from ray_sched.runtime import spans
 
-_STARTED: Final = object()
+STARTED: Final = object()
 """Stands for the result of a call that goes on in the event loop."""
 
 
@@ -106,7 +106,7 @@ class Runner:
         running.has_returned = True
         ended, run_s = [], (now - running.began) / len(requests)
         for request, result in zip(requests, results, strict=True):
-            if result is _STARTED:
+            if result is STARTED:
                 ended.append(True)
             elif type(result) is Failed and isinstance(result.error, KeysMissingError):
                 self._wait_for_keys(request, result.error.keys)
@@ -178,10 +178,17 @@ class Runner:
                         on_error(result.error)
             else:
                 result = self._call(request, function, library, arguments, keywords)
-        if type(result) is CoroutineType:
-            self._async_calls.start(request, result, partial(self._end_async, request, time.monotonic()))
-            return _STARTED
-        return result
+        return self._started(request, result) if type(result) is CoroutineType else result
+
+    def settled(self, request: RunRequest, unfinished: Any) -> Any:
+        """Return what a generator or a coroutine gives, a `Failed`, or `STARTED`."""
+        with self._unlocked:
+            result = self._finished(request, unfinished)
+        return self._started(request, result) if type(result) is CoroutineType else result
+
+    def _started(self, request: RunRequest, coroutine: Any) -> object:
+        self._async_calls.start(request, coroutine, partial(self._end_async, request, time.monotonic()))
+        return STARTED
 
     def _convert(
         self, run: Run, running: RunningFunction, function: Callable[..., Any], prepared: list[Prepared]
@@ -212,8 +219,9 @@ class Runner:
     ) -> Any:  # fmt: skip
         """Return the result, a `Failed`, or a coroutine for the event loop."""
         result = call(function, library, arguments, keywords, request.header.as_json)
-        if type(result) not in UNFINISHED:
-            return result
+        return self._finished(request, result) if type(result) in UNFINISHED else result
+
+    def _finished(self, request: RunRequest, result: Any) -> Any:
         if request.types and type(result) is not CoroutineType and not request.types.expects_generator:
             request.types = None  # the annotation describes neither its items nor their list
         try:

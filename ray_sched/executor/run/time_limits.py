@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Callable
 
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
@@ -35,11 +36,13 @@ class TimeLimits:
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
         for function in self._run_thread.running.all.copy():
-            if function.requests and all(request.is_cancelled for request in function.requests):
-                self._stop(function, StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED))
+            requests = function.requests  # the next item of a block may take their place
+            if requests and all(request.is_cancelled for request in requests):
+                error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
+                self._stop(function, requests, error)
             elif now >= function.ends_at:
-                limit_s = max(request.header.time_limit_s for request in function.requests)
-                self._stop(function, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
+                limit_s = max(request.header.time_limit_s for request in requests)
+                self._stop(function, requests, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
         if self._parts.async_calls.all:
             self._check_async(now)
 
@@ -64,10 +67,11 @@ class TimeLimits:
                         answer()
                     self._exit(call.request.function)
 
-    def _stop(self, function: RunningFunction, error: StoppedError) -> None:
+    def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], error: StoppedError) -> None:
         parts = self._parts
         with parts.lock:
-            if function.has_returned or function not in self._run_thread.running.all:
+            has_ended = function.has_returned or function.requests is not requests
+            if has_ended or function not in self._run_thread.running.all:
                 return
             function.has_returned = parts.reports.is_ending = True
             run_s = time.monotonic() - function.began

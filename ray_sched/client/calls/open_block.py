@@ -1,0 +1,171 @@
+"""A block of a map, as its client keeps it (see `wire/blocks.py`).
+
+An item that succeeds with a small result is only an entry of a list. If anything else happens to an item, it
+becomes an ordinary call with a future: it prints, fails, has a large result, is refused, or is lost.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import CancelledError
+from typing import Any, NamedTuple
+
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.renewal import Register
+from ray_sched.client.future import Future
+from ray_sched.errors import CallCancelledError
+from ray_sched.serialization.values import may_be_error
+from ray_sched.wire import answer_forms, blocks
+
+Answer = tuple[str, bytes]
+"""The id of a call, and its answer."""
+
+
+class OpenBlock(OpenCall):
+    """Thread-safe. Its future ends when all items have. `new_future` makes the future for an id."""
+
+    def __init__(
+        self, future: Future[Any], header: bytes, items: list[bytes], timeout_s: float,
+        register: Register | None, table: OpenCalls, new_future: Callable[[str], Future[Any]],
+    ) -> None:  # fmt: skip
+        super().__init__(future, header, blocks.joined(items), timeout_s, register)
+        self.outcomes: list[bytes | Future[Any] | None] = [None] * len(items)
+        """For each item its result, or its future if it is a call of its own. None: it has neither yet."""
+        self.unfinished = len(items)
+        self.is_cancelled = False
+        """Whether this program has cancelled the items that had not started."""
+        self._items = items
+        self._table = table
+        self._new_future = new_future
+        self._lock = threading.RLock()
+        self._awaited: tuple[int, Future[Any]] | None = None
+        future.add_done_callback(lambda _: self._wake())
+
+    def future_of(self, position: int) -> Future[Any]:
+        """Return a future for an item that is in no table."""
+        return self._new_future(blocks.item_id(self.future.id, position))
+
+    def wait_for(self, position: int, timeout_s: float | None) -> None:
+        """Wait until an item has an entry in `outcomes`, or the block has failed. Raises TimedOutError."""
+        signal = self.future_of(position)
+        self._awaited = position, signal
+        self._wake()
+        signal.raw(timeout_s)
+
+    def take_outcome(self, position: int, timeout_s: float | None) -> tuple[Any, BaseException | None]:
+        """After `wait_for`: as `Future.outcome` for an item, but only once."""
+        entry = self.outcomes[position]
+        if entry is None:
+            return None, self.future.exception()
+        future = self.future_of(position) if isinstance(entry, bytes) else entry
+        if future is not entry:
+            future.set_result(entry)
+        result, error = future.outcome(timeout_s)
+        self.outcomes[position] = b""  # a large result is freed with its future
+        if self.is_cancelled and isinstance(error, CallCancelledError):
+            raise CancelledError
+        return result, error
+
+    def _wake(self) -> None:
+        """End `wait_for` if it is due."""
+        with self._lock:
+            if (awaited := self._awaited) is None:
+                return
+            position, signal = awaited
+            if self.outcomes[position] is not None or self.future.has_ended():
+                self._awaited = None
+                signal.set_result(b"")
+
+    def take(self, first: int, answer: bytes) -> list[Answer]:
+        """Take the answer for the items from a position on. Return those for calls of their own."""
+        self.is_accepted = True
+        answers, others = blocks.items_in(answer), []
+        stop = first + len(answers)
+        is_plain = (len(answers) > 1 or answer_forms.is_result(answer)) and b"ERROR" not in answer
+        with self._lock:
+            if is_plain and self.outcomes[first:stop] == [None] * len(answers):
+                self.outcomes[first:stop] = answers
+            else:
+                others = self._take_each(first, answers)
+        self._count(len(answers) - len(others))
+        return others
+
+    def _take_each(self, first: int, answers: list[bytes]) -> list[Answer]:
+        others = []
+        for position, answer in enumerate(answers, first):
+            if (
+                self.outcomes[position] is None
+                and answer_forms.is_result(answer)
+                and not may_be_error(answer)
+            ):
+                self.outcomes[position] = answer
+            else:
+                self.as_call(position)
+                others.append((blocks.item_id(self.future.id, position), answer))
+        return others
+
+    def as_call(self, position: int) -> OpenCall | None:
+        """Make an item a call of its own, and return that. Returns None if it has an outcome already."""
+        with self._lock:
+            if self.outcomes[position] is not None:
+                return None
+            future, table = self.future_of(position), self._table
+            call = OpenCall(future, self.header, self._items[position], self.timeout_s, self.register)
+            call.options, call.context = self.options, self.context
+            call.sent_at, call.is_accepted = self.sent_at, self.is_accepted
+            future.add_done_callback(lambda _: self._count(1))
+            self.outcomes[position] = future
+            table.unfinished[future] = table.sent[future.id] = call
+        if self.future.has_ended():  # it has failed meanwhile, with all calls of the table
+            table.fail(call, self.future._exception or AssertionError("a block has ended before its item"))
+        self._wake()
+        return call
+
+    def all_but(self, parts: Mapping[str, int]) -> list[OpenCall]:
+        """Make all items without an outcome calls of their own, and return these. The items of `parts`, as in
+        `CallStates.items`, stay. The block needs no further acceptance."""
+        others = set(range(len(self.outcomes)))
+        for id, count in parts.items():
+            root, first = blocks.place_of(id)
+            if root == self.future.id:
+                others.difference_update(range(first, first + count))
+        calls = [call for position in sorted(others) if (call := self.as_call(position))]
+        self.is_accepted = True
+        return calls
+
+    def _count(self, ended: int) -> None:
+        with self._lock:
+            self.unfinished -= ended
+            is_done = not self.unfinished
+        if is_done:
+            self._items, self.arguments = [], b""
+            self._table.end(self, b"")
+        self._wake()
+
+
+class BlockMaker(NamedTuple):
+    """Makes the calls of one map."""
+
+    pack: Callable[[Sequence[Any]], bytes | Callable[[], Future[Any]]]
+    """Returns an item's serialized arguments, or a function that makes its call: items with futures,
+    references or large values are calls of their own. Raises BadMessageError."""
+    send: Callable[[list[bytes]], OpenCall]
+    """Sends items as a block, or one item as a call. Any thread may use it. Raises NotRunningError."""
+    call_later: Callable[[float, Callable[[], None]], None]
+
+
+def block_with(id: str, table: OpenCalls) -> tuple[OpenBlock, int] | None:
+    """Return the open block that has the item with this id, and the item's position."""
+    root, position = blocks.place_of(id)
+    block = table.sent.get(root)
+    return (block, position) if isinstance(block, OpenBlock) and position < len(block.outcomes) else None
+
+
+def call_of(id: str, table: OpenCalls) -> OpenCall | None:
+    """Return an accepted call by its id. An item of a block becomes a call of its own."""
+    if id not in table.sent and (found := block_with(id, table)) is not None:
+        block, position = found
+        block.is_accepted = True
+        block.as_call(position)
+    return table.sent.get(id)

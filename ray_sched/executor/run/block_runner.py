@@ -1,0 +1,106 @@
+"""Runs the items of a block one after the other (see `wire/blocks.py`).
+
+Each item is a run of its own: its start and its result are in the journal before the next item begins. What
+the items have in common is done once: finding the function, measuring its run time, and reporting. An error,
+a large result and a generator end as those of any call do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.executing.requests import RunRequest
+from ray_sched.executor.parts import Components
+from ray_sched.executor.run.calling import UNFINISHED, Failed, call, in_short, is_plain
+from ray_sched.executor.run.runner import STARTED
+from ray_sched.executor.run.running import RunningFunction
+from ray_sched.runtime import nesting
+from ray_sched.serialization.values import dumps_small
+
+PLAIN_BYTES: Final = 100
+"""Longer arguments may bring classes and variables that take the place of the function's own."""
+LOGGED_S: Final = 0.0001
+"""Of the items that succeed in less time, the list of recent runs has only the first of each block."""
+
+
+class BlockRunner:
+    """Only the thread that holds the executor's lock may use it."""
+
+    def __init__(self, parts: Components) -> None:
+        self._parts = parts
+        self._shows_arguments = parts.config.web.arguments != "hidden"
+
+    def function_of(self, request: RunRequest) -> Callable[..., Any] | None:
+        """Return the function of an item; None if the request has to run as other calls do."""
+        header, parts = request.header, self._parts
+        if not header.is_plain_item or request.is_cancelled or parts.async_calls.all:
+            return None
+        if not parts.functions.is_usual(header.name, header.codes[0]):
+            return None
+        try:
+            function = parts.functions.get(header.name, header.codes[0], header.body)
+        except Exception:  # it fails again there, and the call gets the error
+            return None
+        return function if is_plain(function) else None
+
+    def run(
+        self, request: RunRequest, function: Callable[..., Any], running: RunningFunction,
+        caller: nesting.Caller, must_stop: Callable[[], object],
+    ) -> None:  # fmt: skip
+        """Run a started item, and the queued ones with its header, until `must_stop()` is true."""
+        parts, header, count, began = self._parts, request.header, 0, running.began
+        library, limit_s = parts.functions.library_of(header.name), header.time_limit_s or math.inf
+        parts.prints.set_level(header.prints)
+        logs_each, unlogged = parts.load.usual_s(header.name) >= LOGGED_S, 0
+        while True:
+            is_logged = logs_each or not count
+            result = self._result_of(request, function, library, is_logged and self._shows_arguments)
+            running.has_returned, now = True, time.monotonic()
+            run_s, count = now - running.began, count + 1
+            value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
+            if value is None:
+                self._end(request, result, run_s)
+            elif is_logged or run_s >= LOGGED_S:
+                parts.endings.log_run(request, run_s)
+            else:
+                unlogged += 1
+            is_changed = running.waits or (request.size > PLAIN_BYTES and not self.function_of(request))
+            following = None if must_stop() or is_changed else parts.queue.next_item(request)
+            parts.reports.go_on(request, value, following)
+            if following is None:
+                break
+            request = following
+            running.began, running.ends_at, running.has_returned = now, now + limit_s, False
+            running.requests = caller.requests = (request,)
+        parts.endings.count_runs(request, unlogged, (now - began) / count)
+        parts.load.ran(header.name, now - began, now, count)
+
+    def _result_of(
+        self, request: RunRequest, function: Callable[..., Any], library: object, shows: bool
+    ) -> Any:
+        parts = self._parts
+        parts.lock.release()
+        try:
+            arguments = parts.argument_reader.of_item(request)
+            if shows:
+                request.shown = in_short(arguments, ())
+            result = call(function, library, arguments)
+        except BaseException as error:
+            result = Failed(error)
+        finally:
+            parts.lock.acquire()
+        return parts.runner.settled(request, result) if type(result) in UNFINISHED else result
+
+    def _end(self, request: RunRequest, result: Any, run_s: float) -> None:
+        """End an item as any other call."""
+        parts = self._parts
+        if type(result) is Failed and self._shows_arguments and not request.shown:
+            with parts.unlocked, contextlib.suppress(BaseException):  # unpickling may be what has failed
+                request.shown = in_short(parts.argument_reader.of_item(request), ())
+        if result is not STARTED:
+            parts.endings.end(request, result, run_s, run_s)
