@@ -48,6 +48,9 @@ OWN_CLUSTER: Final = {
     _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
     # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
     _IN_ADVANCE: "0",
+    # A node often connects to its object store before that listens. By default it tries again after 1 s.
+    "RAY_raylet_client_connect_timeout_milliseconds": "20",
+    "RAY_raylet_client_num_connect_attempts": "500",
     "RAY_USAGE_STATS_ENABLED": "0",
     # Ray times each event of its loops. That is a tenth of what an idle actor uses.
     "RAY_event_stats": "0",
