@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 import zmq
 from google.protobuf.message import Message
 
+from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
@@ -53,6 +54,8 @@ the answers to clients that read parts."""
 SMALL_BYTES: Final = 1 << 12
 """Smaller values are never sent in parts."""
 MAX_WAIT_MS: Final = 10_000
+ROW_WAIT_MS: Final = 100
+"""The longest wait for the result of a job. It may come to the job's row, which no write announces."""
 MAX_WAITING: Final = 100_000
 """How many requests may wait for a key to exist. Further ones are answered at once."""
 
@@ -255,7 +258,8 @@ class KvsServer:
             return False
         number = next(self._numbers)
         self._waiting.setdefault(key, {})[number] = request
-        end = time.monotonic() + min(request.wait_ms, MAX_WAIT_MS) / 1000
+        longest_ms = ROW_WAIT_MS if key.startswith(ONCE) else MAX_WAIT_MS
+        end = time.monotonic() + min(request.wait_ms, longest_ms) / 1000
         heapq.heappush(self._waits, (end, number, key))
         return True
 

@@ -2,6 +2,8 @@
 
 All reads are served from memory. The file is read once, when the store is opened, and gets what each batch of
 writes has changed. A batch costs one commit, however many writes it has.
+
+Only the small results of jobs are not in memory: the Ingress keeps them in their rows in the same file.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
-from ray_sched.core.calls.destination import GIVEN, RESULTS, SHARED_VALUES
+from ray_sched.core.calls.destination import GIVEN, ONCE, RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
@@ -148,6 +150,11 @@ class Store:
         return list(self._values)
 
     def get(self, key: str) -> Lattice | None:
+        if key.startswith(ONCE) and self._file is not None:
+            # The row comes first: the store may have the outcome of an earlier attempt.
+            in_row = self._file.result_of_job(key.removeprefix(ONCE), self._clock())
+            if in_row is not None:
+                return in_row
         value = self._values.get(key)
         return None if value is None else value.lattice
 

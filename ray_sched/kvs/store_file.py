@@ -4,7 +4,7 @@ Each row of `parts` merges into its key's value, so a write adds or replaces few
 bytes in `large`, in parts that are written as they arrive.
 
 The Ingress keeps jobs in tables of its own in the same file, through `open_shared`. Of those, the store reads
-only single rows of `uses`.
+only single rows: of `uses`, and of `jobs` for their results.
 
 A new format gets the next number and a step in `FORMATS`, which turns a file of the format before into one of
 the new format. `tests/kvs` has a file of each format.
@@ -17,12 +17,15 @@ import sqlite3
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
+from ray_sched.core.calls.results import NOT_IN_STORE
+from ray_sched.core.jobs.rows import SUCCEEDED
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, read_only
+from ray_sched.kvs.timestamps import timestamp_of
 from ray_sched.kvs.value_parts import LargeLWW
 
 APPLICATION_ID: Final = 0x52534B56
@@ -257,13 +260,23 @@ class StoreFile:
 
     def is_used(self, key: str) -> bool:
         """Return whether a job needs the key."""
+        return bool(self._read_jobs("SELECT 1 FROM uses WHERE key = ? LIMIT 1", key))
+
+    def result_of_job(self, id: str, unix_s: float) -> LWW | None:
+        """Return the result in the row of a job, unless it has expired."""
+        sql = "SELECT ended_at, answer FROM jobs WHERE id = ? AND +state = ? AND +expires_at > ?"
+        for ended_at, answer in self._read_jobs(sql, id, SUCCEEDED, unix_s):
+            if answer not in (b"", NOT_IN_STORE):
+                return LWW(timestamp_of(ended_at), answer)
+        return None
+
+    def _read_jobs(self, sql: str, *parameters: object) -> list[Any]:
+        """Read a table of the Ingress, which may not have created it yet."""
         try:
-            return bool(
-                self._connection.execute("SELECT 1 FROM uses WHERE key = ? LIMIT 1", (key,)).fetchall()
-            )
+            return self._connection.execute(sql, parameters).fetchall()
         except sqlite3.Error as error:
             if "no such table" in str(error):
-                return False
+                return []
             raise KvsError(f"the store could not read {self.path}: {error}") from error
 
     def commit(self, batch: Batch) -> None:

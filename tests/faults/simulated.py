@@ -30,7 +30,9 @@ from ray_sched.core.calls import call as call_module
 from ray_sched.core.calls.callers import KEPT_S
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
+from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.jobs import ledger
+from ray_sched.core.jobs.rows import SUCCEEDED, Row
 from ray_sched.core.owner import attempts
 from ray_sched.core.policies import load_policy
 from ray_sched.ingress import earlier_files, handler, job_handler
@@ -420,10 +422,17 @@ class Simulation:
                 require(values[work.result_key] == OVERWRITTEN, "a result is not stored again later", work)
             elif id in rules.ended and not work.was_handed_over:
                 key = work.result_key or (ONCE + id if work.is_kept else "")
-                row = self.world.jobs and self.world.jobs.disk.synced.get(id)
+                row = self._row_of(id)
+                if row and row.answer and row.state == SUCCEEDED and row.answer != NOT_IN_STORE:
+                    check_answer(work, row.answer)
                 if key and not (row and row.answer):
                     require(key in values, "a kept result is in the store", work)
                     check_answer(work, values[key])
+
+    def _row_of(self, id: str) -> Row | None:
+        if self.world.jobs:
+            return self.world.jobs.disk.synced.get(id)
+        return next(iter(self.ingress.job_file.by_ids([id])), None)
 
     def _check_leaks(self) -> None:
         """End all other processes, and let the longest times for which anything is kept go by."""

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.errors import BadMessageError, ConfigError, KvsError, LatticeMismatchError, TimedOutError
+from ray_sched.ingress.job_file import JobFile
 from ray_sched.kvs import client as client_module
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import (
@@ -87,6 +92,22 @@ def test_a_read_can_wait_until_the_key_exists(client: KvsClient) -> None:
     client.put_bytes("k", b"v")
     value = waiting.result(WAIT_S)
     assert isinstance(value, LWW) and value.value == b"v"
+
+
+def test_a_read_that_waits_finds_the_result_in_the_row_of_a_job(
+    ip: str, stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_sched.kvs.server.MAX_WAIT_MS", 3_600_000)
+    path = str(tmp_path / "store.db")
+    serve(ip, stack, stack.enter_context(closing(Store(path))))
+    client = stack.enter_context(KvsClient(ip, ip, timeout_s=3600))
+    assert client.get_future(ONCE + "job", wait_s=3600).result(WAIT_S) is None  # its reader asks again
+    jobs = stack.enter_context(closing(JobFile(path, is_durable=True)))
+    jobs.open()
+    row = Row._make([0] * len(Row._fields))._replace(id="job", state="done", expires_at=math.inf, answer=b"v")
+    jobs.commit(Commit(rows=[row]))
+    assert client.get_future(ONCE + "job", wait_s=3600).result(WAIT_S) == LWW(0, b"v")
+    assert client.existing([ONCE + "job", ONCE + "other"]) == [ONCE + "job"]
 
 
 def test_an_empty_value_is_that_of_a_deleted_key(client: KvsClient) -> None:

@@ -11,6 +11,9 @@ where `blobs.py` says.
 
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
+
+The result of a job needs no write if it has at most `IN_ROW_BYTES`. It stays in the job's row, and the
+embedded store reads it there (`kvs/store_file.py`).
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ UNCONFIRMED_S: Final = 5.0
 """Clients of 0.2 confirm nothing. A restarted Ingress repeats the answers that it sent within this time."""
 NOT_KEPT: Final = failure("its result went to the program that made the call, and no copy is kept")
 NOT_IN_STORE: Final = failure("its result is not in the store, which was full or did not answer")
+IN_ROW_BYTES: Final = 2048
+"""Lists of jobs read their rows, and the rows of other jobs copy their inputs. So this is small."""
 STORE_AWAY_S: Final = 10.0
 """The store counts as away if no write has ended for this time."""
 
@@ -86,6 +91,8 @@ class Results:
         self._blobs = blobs
         self._effects = effects
         self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
+        self._rows_keep_results = config.kvs.host == "embedded" and config.kvs.result_ttl_s > 0
+        """An Anna cannot read rows, and no row is kept for ever."""
         self.callers = Callers(effects, holds, config.scheduler.max_waiting_bytes, first_stream)
         self.keys = CallKeys(holds)
         self.futures = HeldFutures()
@@ -290,11 +297,13 @@ class Results:
     def _store(self, call: Call, now: float) -> None:
         header, result = call.header, call.result
         if header.is_stored or header.is_kept:
-            self._write(call, _write_of(call, result), now)
-            if header.is_stored or call.is_provisional:
-                self._unwritten.add(call)
-            else:  # an earlier attempt may have had a large result
-                self._unwritten.discard(call)
+            self._unwritten.discard(call)  # an earlier attempt may have had a large result
+            if self._rows_keep_results and _stays_in_row(call):
+                self._note_stored(call, result, now)
+            else:
+                self._write(call, _write_of(call, result), now)
+                if header.is_stored or call.is_provisional:
+                    self._unwritten.add(call)
             if self._keep_key(call, now):
                 link = answer_forms.stored_at(header.key_of(call.id))
                 self._effects.writes.append(Write(RESULTS + header.key, 0, link, True))
@@ -361,7 +370,18 @@ def _is_sent_whole(result: Result) -> bool:
     return is_of_other_sink or len(result.answer) <= SENT_WHOLE_BYTES
 
 
+def _stays_in_row(call: Call) -> bool:
+    """Return whether a job has succeeded with a small, plain value, for which its caller has named no key."""
+    header, result = call.header, call.result
+    if not (header.is_job and Holder.ROW in call.holders and call.has_succeeded):
+        return False
+    if header.to.key or result.stored or _writer(header):
+        return False
+    return len(result.answer) <= IN_ROW_BYTES and answer_forms.is_result(result.answer)
+
+
 def _fits_in_row(call: Call) -> bool:
+    """Return whether a row can take a result that the store has refused."""
     is_small = len(call.answer) <= SENT_WHOLE_BYTES and not answer_forms.is_blob(call.answer)
     return call.header.is_job and not call.header.to.key and is_small
 

@@ -2,8 +2,8 @@
 
 One commit is under way at a time, and has all that has changed since the one before it.
 
-- A call's end is written after its result is in the store. The call stays in the table until that is
-  committed.
+- A call's end is written with its result, or after that is in the store (see `calls/results.py`). The call
+  stays in the table until its end is committed.
 - If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
 - If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
 - A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a

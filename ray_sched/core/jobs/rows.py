@@ -46,8 +46,8 @@ class Row(NamedTuple):
     """True while it is not nearly due: it need not be in memory."""
     error: str
     answer: bytes
-    """The error value of a call that has ended with one. A result is here only if the store lacks it.
-    Between attempts, it only names the length of the pause."""
+    """The error value of a call that has ended with one. A result is here if it is a small one of a job, or
+    if the store has not taken it. Between attempts, this only names the length of the pause."""
     inputs: bytes
     """See `kept_inputs.py`."""
     header: bytes

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from ray_sched.config import Config
 from ray_sched.core.calls.effects import Write
+from ray_sched.core.calls.results import IN_ROW_BYTES
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.jobs.rows import Commit
@@ -35,6 +36,8 @@ START = 1_800_000_000.0
 """Friday, 2027-01-15, 08:00 UTC."""
 HOUR, DAY = 3600.0, 86_400.0
 PROGRAM = "0123456789abcdex"
+FOR_STORE = bytes(IN_ROW_BYTES + 1)
+"""A result that does not stay in its row."""
 
 
 class Head(Ignore):

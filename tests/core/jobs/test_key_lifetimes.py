@@ -9,7 +9,7 @@ import pytest
 from ray_sched.core.calls.effects import Write
 from ray_sched.wire import calls_pb2 as pb
 from tests.core.group import DIAMOND
-from tests.core.jobs.head import DAY, HOUR, Head
+from tests.core.jobs.head import DAY, FOR_STORE, HOUR, Head
 
 Restart = Callable[[Head], None]
 restarts = pytest.mark.parametrize(
@@ -79,6 +79,6 @@ def test_a_short_time_ends_before_a_long_one_that_began_earlier(head: Head) -> N
 def test_the_result_lasts_as_long_as_the_key(head: Head) -> None:
     holder(head, "job", key_ttl_s=30 * DAY)
     head.is_store_stuck = True
-    head.finish()
+    head.finish(FOR_STORE)
     writes: list[Write] = [write for write in head._writes if write.call is not None]
     assert [write.ttl_s(int(DAY)) for write in writes] == [30 * DAY]

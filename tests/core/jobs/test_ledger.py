@@ -21,7 +21,7 @@ from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.group import ADDRESS, CHAIN, CLIENT, DIAMOND, Node, error_of, given, header, value
-from tests.core.jobs.head import DAY, HOUR, PROGRAM, START, Head
+from tests.core.jobs.head import DAY, FOR_STORE, HOUR, PROGRAM, START, Head
 
 PLAIN: dict[str, Any] = {"detached": False, "caller": CLIENT, "reply_to": ADDRESS}
 
@@ -66,11 +66,11 @@ def test_plain_calls_have_no_rows(head: Head) -> None:
 def test_the_end_is_committed_after_the_result_is_stored_and_then_the_job_leaves(head: Head) -> None:
     head.submit("a")
     commits, head.is_store_stuck = commits_of(head), True
-    head.finish(7)
+    head.finish(FOR_STORE)
     assert not commits
     head.is_store_stuck, head.is_disk_full = False, True
     head.settle()
-    assert head.store == {ONCE + "a": value(7)} and "a" in head.calls
+    assert head.store == {ONCE + "a": value(FOR_STORE)} and "a" in head.calls
     head.is_disk_full = False
     head.later(1)
     assert not head.calls and head.states() == {"a": ("done", 1)}
@@ -104,10 +104,11 @@ def test_new_jobs_leave_the_last_room_to_accepted_ones(head: Head, monkeypatch: 
 def test_a_result_that_the_store_refuses_is_in_the_row_or_fails_its_job(head: Head) -> None:
     head.submit("small", "large")
     head.store_error = "the store is full"
-    head.finish(7)
+    head.finish(FOR_STORE)
     head.finish(bytes(100_000))
     head.lose_power()
-    assert head.result("small") == value(7) and "the store is full" in error_of(head.result("large"))
+    assert head.result("small") == value(FOR_STORE)
+    assert "the store is full" in error_of(head.result("large"))
     assert head.retry("large").ids and given(head.runs[-1]) == ["large"]
 
 
@@ -138,7 +139,7 @@ def test_a_job_that_brings_the_machine_down_does_not_loop(head: Head, name: str)
 def test_the_journal_is_the_finer_truth(head: Head) -> None:
     head.submit("a", "b")
     head.is_store_stuck = True
-    head.finish(7)
+    head.finish(FOR_STORE)
     head.is_store_stuck = False
     head.restart_ingress()
     assert head.states() == {"a": ("done", 1), "b": ("running", 1)}
