@@ -31,7 +31,7 @@ FRESH_S: Final = 1.0
 """After this time, the future of a job asks the scheduler in any case. That shows a restart at once."""
 
 
-class Moment(NamedTuple):
+class WhenMade(NamedTuple):
     """A time of the monotonic clock, and `AnswerStream.changes` at that time."""
 
     at: float
@@ -110,11 +110,11 @@ class Finder:
 
     # --- jobs ---
 
-    def now(self) -> Moment:
-        return Moment(time.monotonic(), self._channel.answers.changes)
+    def now(self) -> WhenMade:
+        return WhenMade(time.monotonic(), self._channel.answers.changes)
 
     def future_of_job(
-        self, what: str, id: str, timeout_s: float, check: Check | None = None, made: Moment | None = None
+        self, what: str, id: str, timeout_s: float, check: Check | None = None, made: WhenMade | None = None
     ) -> Future[Any]:
         """Return the future of a job that the scheduler has. For `check` see `OpenCall`.
 
@@ -124,12 +124,12 @@ class Finder:
         future.defer(partial(self._watch, timeout_s, check, made), partial(self._ending_s, timeout_s))
         return future
 
-    def _is_answer_ahead(self, made: Moment | None) -> bool:
+    def _is_answer_ahead(self, made: WhenMade | None) -> bool:
         """Return whether the answer to a job's caller is still to come, because no answer has come since."""
         now = self.now()
         return made is not None and now.changes == made.changes and now.at < made.at + FRESH_S
 
-    def _watch(self, timeout_s: float, check: Check | None, made: Moment | None, future: Future[Any]) -> None:
+    def _watch(self, timeout_s: float, check: Check | None, made: WhenMade | None, future: Future[Any]) -> None:
         """Ask for the result of a job, without waiting for the reply."""
         if self._connection.is_closed or self._futures.is_forked:
             reason = f"use client.future({future.id!r}) for the result of {future.what}"
