@@ -135,7 +135,10 @@ def fill_both_folders() -> None:
         bench.start(config=bench.config.replace(**{"executor.result_dir": os.environ["RESULTS"]}))
         bench.register("random", lambda library, size: os.urandom(size))
         ingress, fields = bench.ingress, {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "prints": 30}
-        runs = [ingress.run("random", size, **fields) for size in (700_000, 2_000_000, 2_000_000)]
+        runs = []
+        for size in (700_000, 2_000_000, 2_000_000):
+            runs.append(ingress.run("random", size, **fields))
+            ingress.outcome(runs[-1])  # the executor would return a run that waits behind a slow one
         assert answer_forms.is_blob(ingress.outcome(runs[0]).value)
         with KvsClient(IP, IP) as client:
             for run in runs[1:]:
