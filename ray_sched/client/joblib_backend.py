@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from threading import Thread
 from typing import Any, Final
 
-from joblib.parallel import ParallelBackendBase, parallel_config, register_parallel_backend
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, parallel_config, register_parallel_backend
 
 from ray_sched.client.functions import applying
 
@@ -18,7 +18,9 @@ ALL_JOBS: Final = 100
 """How many batches are in flight with `n_jobs=-1`: enough to keep a cluster busy."""
 
 
-class Backend(ParallelBackendBase):  # type: ignore[misc]
+class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    """joblib sizes the batches by their run time, as it does for its own processes."""
+
     supports_retrieve_callback = True
     supports_sharedmem = False
     default_n_jobs = -1
@@ -45,6 +47,9 @@ class Backend(ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
+
+    def terminate(self) -> None:
+        self.reset_batch_stats()  # the next function may be much slower
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Do nothing: the calls that are in flight run to their end, and joblib ignores their results."""
