@@ -107,7 +107,9 @@ def against_the_pool(items: Sequence[float], row: str, on: Contenders) -> Result
     best = min(medians.keys() - {"ours"}, key=medians.__getitem__)
     times = statistics.median(each["ours"] / each[best] for each in rounds)
     note = ", ".join(f"{name} {ms:.0f} ms" for name, ms in medians.items())
-    return Result(row, 1, checks=(Check("times pool", times, MOST_TIMES_POOL, at_least=False),), notes=(note,))
+    return Result(
+        row, 1, checks=(Check("times pool", times, MOST_TIMES_POOL, at_least=False),), notes=(note,)
+    )
 
 
 def uneven_times() -> list[float]:

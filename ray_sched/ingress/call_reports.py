@@ -28,8 +28,8 @@ from ray_sched.core.calls.states import (
     Sent,
     Transition,
 )
+from ray_sched.core.owner.dispatch.pacing import Unread
 from ray_sched.core.owner.owner import CallOwner
-from ray_sched.core.owner.pacing import Unread
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import NamedLimit, describe
 from ray_sched.core.slices import Work, in_slices

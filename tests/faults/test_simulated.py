@@ -25,8 +25,8 @@ from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
 from ray_sched.core.owner import attempts
-from ray_sched.core.owner.dispatch import Dispatcher
-from ray_sched.core.owner.pacing import Pacing
+from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
+from ray_sched.core.owner.dispatch.pacing import Pacing
 from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.rules import NamedLimit

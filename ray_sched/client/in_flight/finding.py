@@ -129,7 +129,9 @@ class Finder:
         now = self.now()
         return made is not None and now.changes == made.changes and now.at < made.at + FRESH_S
 
-    def _watch(self, timeout_s: float, check: Check | None, made: WhenMade | None, future: Future[Any]) -> None:
+    def _watch(
+        self, timeout_s: float, check: Check | None, made: WhenMade | None, future: Future[Any]
+    ) -> None:
         """Ask for the result of a job, without waiting for the reply."""
         if self._connection.is_closed or self._futures.is_forked:
             reason = f"use client.future({future.id!r}) for the result of {future.what}"

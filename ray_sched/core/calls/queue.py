@@ -7,7 +7,7 @@
 
 Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
 which only ours take from a queue. If both can go on, the one with the deepest call is next, then the one with
-the oldest (`dispatch.py`). Calls with large inputs wait in a further queue for the machine that has them.
+the oldest (`owner/dispatch`). Calls with large inputs wait in a further queue for the machine that has them.
 """
 
 from __future__ import annotations

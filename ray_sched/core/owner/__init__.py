@@ -12,6 +12,5 @@ A part uses only those below it in this list. To tell one above, it leaves a not
 | `cancelling` | ending a call from outside |
 | `attempts` | how an attempt ends, and whether another one follows |
 | `dispatch` | which executor gets a queued call |
-| `splitting` | how a block of a map becomes smaller ones, and calls |
 | `dag_runs`, `pauses`, `mode` | what these parts look up |
 """

@@ -18,7 +18,7 @@ from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
-from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
 from ray_sched.core.owner.given import GivenValues, given_in
 from ray_sched.core.owner.mode import STOPS, GroupMode
 from ray_sched.core.owner.option_checks import limits_in

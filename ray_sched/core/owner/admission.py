@@ -23,9 +23,9 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.attempts import NOT_SHARED, Attempts
 from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
-from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
+from ray_sched.core.owner.dispatch.pacing import Pacing
 from ray_sched.core.owner.mode import STORE_PAUSE_S, GroupMode
-from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE

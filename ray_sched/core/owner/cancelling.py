@@ -11,9 +11,9 @@ from ray_sched.core.calls.steps import DagRun
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch.splitting import Splitting
 from ray_sched.core.owner.mode import STOPS
 from ray_sched.core.owner.pauses import Pauses
-from ray_sched.core.owner.splitting import Splitting
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Cancellation, Outcome

@@ -26,16 +26,16 @@ from ray_sched.core.owner.admission import Admission
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.cancelling import Cancellations
 from ray_sched.core.owner.dag_runs import DagRuns
-from ray_sched.core.owner.dispatch import Dispatcher
+from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
+from ray_sched.core.owner.dispatch.pacing import Pacing
+from ray_sched.core.owner.dispatch.splitting import may_be_one_record
 from ray_sched.core.owner.given import GivenValues
 from ray_sched.core.owner.mode import GroupMode
 from ray_sched.core.owner.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
-from ray_sched.core.owner.pacing import Pacing
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.owner.release_options import with_release
 from ray_sched.core.owner.reports import RunReports
 from ray_sched.core.owner.restoring import Restoring
-from ray_sched.core.owner.splitting import may_be_one_record
 from ray_sched.core.owner.steps import StepEnds
 from ray_sched.core.owner.stopping import Stopping
 from ray_sched.core.owner.storing import Storing

@@ -17,7 +17,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
-from ray_sched.core.owner.splitting import Splitting
+from ray_sched.core.owner.dispatch.splitting import Splitting
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules

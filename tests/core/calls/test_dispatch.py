@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.owner.dispatch import NO_EXECUTOR_S
+from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -13,7 +13,7 @@ import pytest
 
 from ray_sched.core.calls.states import NeedsInputs
 from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.owner.pacing import EARLY_S, PATIENCE_S, UNBLOCKED_S
+from ray_sched.core.owner.dispatch.pacing import EARLY_S, PATIENCE_S, UNBLOCKED_S
 from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import QueueFullError
 from ray_sched.ingress.call_reports import one_call

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
-from ray_sched.core.owner.dispatch import NO_EXECUTOR_S
+from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import calls_pb2 as pb

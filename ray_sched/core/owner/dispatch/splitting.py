@@ -17,7 +17,6 @@ from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.table import CallTable
 from ray_sched.wire import blocks
-from ray_sched.wire import calls_pb2 as pb
 
 
 class Splitting:
@@ -90,17 +89,6 @@ def may_be_one_record(header: Header) -> bool:
     is_simple = not (header.is_dag or header.has_files or header.fields.stream)
     is_for_caller = bool(header.caller) and not (header.is_kept or header.is_stored or header.to.address)
     return is_simple and is_for_caller and not counts_each
-
-
-def run_of_blocks(calls: list[Call]) -> pb.Run:
-    """Return the fields of a `Run` with the items of these blocks."""
-    run = pb.Run()
-    for call in calls:
-        run.ids.extend(blocks.ids_from(call.id, call.count))
-        run.arguments.extend(blocks.items_in(call.arguments))
-    if any([call.failures for call in calls]):
-        run.failures.extend([call.failures for call in calls for _ in range(call.count)])
-    return run
 
 
 def _doubling(size: int, total: int) -> Iterator[int]:

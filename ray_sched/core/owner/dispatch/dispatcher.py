@@ -26,9 +26,10 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch.pacing import Pacing
+from ray_sched.core.owner.dispatch.run_messages import RunMessages, constant_part
+from ray_sched.core.owner.dispatch.splitting import Splitting
 from ray_sched.core.owner.notices import Notices, ToPause, Unsendable
-from ray_sched.core.owner.pacing import Pacing
-from ray_sched.core.owner.splitting import Splitting, run_of_blocks
 from ray_sched.core.placement import switching
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
@@ -101,6 +102,7 @@ class Dispatcher:
         self._executors = executors
         self._sessions = sessions
         self._inputs = inputs
+        self._messages = RunMessages(dag_runs, inputs)
         self._pacing = pacing
         self._near_data = NearData(self.waiting, executors, inputs.bytes_by_machine)
         self._effects = effects
@@ -108,8 +110,8 @@ class Dispatcher:
         self._rng = rng
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
-            config, self.waiting, executors, self._choice, self.traits, self._bytes_of, self._is_short,
-            rules.executor_of, lambda call: self._request_with_references(call, call.header.name),
+            config, self.waiting, executors, self._choice, self.traits, self._messages.bytes_of,
+            self._is_short, rules.executor_of, lambda call: self._request_with_references(call, call.header.name),
         )  # fmt: skip
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
@@ -443,12 +445,6 @@ class Dispatcher:
         self._choice.set_last(name, executor)
         return True
 
-    def _bytes_of(self, call: Call) -> int:
-        return len(self._arguments_of(call)) + call.input_bytes
-
-    def _arguments_of(self, call: Call) -> bytes:
-        return self._dag_runs.of_step(call).arguments_of(call) if call.header.is_step else call.arguments
-
     def _is_short(self, call: Call, kind: str) -> bool:
         return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
 
@@ -467,7 +463,7 @@ class Dispatcher:
         return self._request_with_references(call, function)
 
     def _request_with_references(self, call: Call, function: str) -> Request:
-        header, arguments = call.header, self._arguments_of(call)
+        header, arguments = call.header, self._messages.arguments_of(call)
         if not may_refer(arguments):
             return _without_references(function)
         given = header.parse_arguments(arguments)
@@ -479,9 +475,9 @@ class Dispatcher:
     ) -> None:  # fmt: skip
         """The calls have one header, unless they are a batch."""
         header, session = calls[0].header, self._sessions.by_address[executor.address]
-        message = self._run_of(calls, executor, is_batch, now)
+        message = self._messages.own_part(calls, executor.ip, is_batch, now)
         codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
-        constant = _run_fields(None if is_batch else header, functions, codes, pin)
+        constant = constant_part(None if is_batch else header, functions, codes, pin)
         numbers = self._sessions.send(session, calls, constant, message)
         sent = Sent(executor.address, session.id, (self._executors.room[executor.kind].sizes,))
         self._table.transition(calls, SEND, now, sent, runs=numbers)
@@ -490,26 +486,6 @@ class Dispatcher:
                 self._count(call.header, functions, [executor], 1, now)
         else:
             self._count(header, functions, [executor] * len(functions), count_of(calls), now)
-
-    def _run_of(self, calls: list[Call], executor: Executor, is_batch: bool, now: float) -> pb.Run:
-        """Return the fields of a run that differ between calls. A step has the id of its DAG call."""
-        if calls[0].header.is_of_map and any([call.count > 1 for call in calls]):
-            return run_of_blocks(calls)
-        if calls[0].header.is_step or is_batch:
-            wholes, arguments = [*map(self._dag_runs.whole, calls)], [*map(self._arguments_of, calls)]
-        else:
-            wholes, arguments = calls, [call.arguments for call in calls]
-        if self._inputs.of:
-            arguments = [
-                own + self._inputs.serialized(call, executor.ip, now) if call.inputs else own
-                for own, call in zip(arguments, calls, strict=True)
-            ]
-        message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
-        if any(failures := [whole.failures for whole in wholes]):
-            message.failures.extend(failures)
-        if is_batch:
-            message.headers.extend([call.header.raw for call in calls])
-        return message
 
     def _count(
         self, header: Header, functions: tuple[str, ...], picked: Sequence[Executor], calls: int, now: float
@@ -583,13 +559,6 @@ class Dispatcher:
 
 
 _without_references: Final = lru_cache(maxsize=1024)(Request)
-
-
-@lru_cache(maxsize=256)
-def _run_fields(header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...], pin: str) -> bytes:
-    return pb.Run(
-        header=header.raw if header else b"", functions=functions, codes=codes, pin=pin, takes_blobs=True
-    ).SerializeToString()
 
 
 def _is_pinned(queue: CallQueue) -> bool:
