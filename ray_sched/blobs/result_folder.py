@@ -101,8 +101,8 @@ class ResultFolder:
         path = self._file(name)
         if self._make_room(size):
             try:
-                with shared_files.new_file(path) as (file, _):
-                    if os.fstat(file).st_size > 2 * size:  # it was a spare file
+                with shared_files.new_file(path, reuses=shared_files.spares_for(size)) as (file, _):
+                    if os.fstat(file).st_size > shared_files.MAX_OVERSIZE * size:  # it was a spare file
                         os.ftruncate(file, size)
                     write(file)
                 return
@@ -112,7 +112,7 @@ class ResultFolder:
         disk = os.readlink(f"{self._path}/{_DISK}")
         for each in (os.path.dirname(disk), disk):  # `makedirs` gives its mode only to the last folder
             os.makedirs(each, 0o700, exist_ok=True)
-        with shared_files.new_file(f"{disk}/{name}", reuses=()) as (file, _):
+        with shared_files.new_file(f"{disk}/{name}") as (file, _):
             write(file)
         with contextlib.suppress(FileExistsError):
             os.symlink(f"{disk}/{name}", path)

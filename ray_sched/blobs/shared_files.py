@@ -4,8 +4,9 @@ The writer sends the file's name to the reader. The reader maps the file copy-on
 file's memory until it is changed. `transfers` copies files between machines.
 
 Writing to new memory takes several times as long as writing to used memory. So files that are no longer
-needed are kept for a while as spare files, and written again. A process also keeps the mappings of the large
-files that it writes, which saves half of that time. Readers lock their files, so that nobody writes to them.
+needed are kept for a while as spare files, and written again. Their names have their sizes, so a writer finds
+one that fits. A process also keeps the mappings of the large files that it writes, which saves half of that
+time. Readers lock their files, so that nobody writes to them.
 
 Process ids repeat, and containers may share this memory. So each process has a mark that no other process
 ever has. Its files begin with the mark, and it locks a file of that name while it lives.
@@ -52,6 +53,8 @@ SPARE_BYTES: Final = 1 << 29
 """How large all spare files together may be."""
 SPARE_S: Final = 30.0
 """How long spare files are kept."""
+MAX_OVERSIZE: Final = 2
+"""A spare file fits if it has up to so many times the needed size."""
 MAX_MAPPED: Final = 200
 """Files that a process reads at once without a copy, because each counts as an open file."""
 MAX_WRITABLE: Final = 16
@@ -180,7 +183,7 @@ def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_
     if len(parts) == 1 and parts[0].nbytes < LARGE_BYTES:
         return False
     try:
-        with new_file(path, reuses=None if may_reuse else ()) as (file, _):
+        with new_file(path, reuses=spares_for(size_of(parts)) if may_reuse else ()) as (file, _):
             write_parts(file, parts, note)
     except OSError:
         return False
@@ -204,16 +207,16 @@ def parts_of(obj: Any, *, by_name: bool) -> list[memoryview]:
 
 
 @contextlib.contextmanager
-def new_file(path: str = "", *, reuses: Iterable[str] | None = None) -> Iterator[tuple[int, str]]:
+def new_file(path: str = "", *, reuses: Iterable[str] = ()) -> Iterator[tuple[int, str]]:
     """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`.
 
-    It takes the place of the first file in `reuses` that nobody reads; by default of a spare file.
+    It takes the place of the first file in `reuses` that nobody reads.
     """
     name = _new_name()
     path = path or _path(name)
     draft = f"{os.path.dirname(path)}/.{name}"
     try:
-        file = _take_any([each.path for each in _spare_files()] if reuses is None else reuses, draft)
+        file = _take_any(reuses, draft)
         file = file or os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
         try:
             yield file, name
@@ -321,6 +324,17 @@ def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
     return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
 
 
+def spares_for(size: int) -> list[str]:
+    """Return the paths of all spare files: first those that fit this size, and then the nearest ones."""
+
+    def misfit(spare: os.DirEntry[str]) -> int:
+        number = spare.name.removesuffix(SPARE).rpartition(".")[2]
+        own = int(number) if number.isdecimal() else 0  # earlier versions write no size
+        return 0 if size <= own <= MAX_OVERSIZE * size else abs(own - size)
+
+    return [spare.path for spare in sorted(_spare_files(), key=misfit)]
+
+
 def _free(spare: str) -> None:
     """Remove a spare file, unless somebody reads it or has taken it."""
     with contextlib.suppress(OSError):
@@ -412,7 +426,7 @@ def offer(key: str, content: bytes) -> None:
     """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
     with (
         contextlib.suppress(OSError),
-        new_file(_path(f"{_new_name()}-{key}{OFFER}"), reuses=()) as (file, _),
+        new_file(_path(f"{_new_name()}-{key}{OFFER}")) as (file, _),
     ):
         write_parts(file, [memoryview(content)])
 
@@ -475,13 +489,16 @@ def remove(name: str) -> None:
     """Remove a file; for a while it is a spare file. Objects that were read from it stay valid."""
     sources.pop(name, None)
     with contextlib.suppress(FileNotFoundError):
-        path = _path(name)
-        os.rename(path, f"{path}{SPARE}")
+        _rename_to_spare(_path(name), name)
 
 
 def make_spare(path: str) -> None:
     """As `remove`, for a file in another folder of shared memory. Raises OSError."""
-    os.rename(path, _path(_new_name() + SPARE))
+    _rename_to_spare(path, _new_name())
+
+
+def _rename_to_spare(path: str, name: str) -> None:
+    os.rename(path, _path(f"{name}.{os.stat(path).st_size}{SPARE}"))
 
 
 def free_spare() -> None:
@@ -499,7 +516,8 @@ def remove_spare() -> None:
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(spare.path)
             kept += status.st_size
-            if now - status.st_mtime > SPARE_S or kept > SPARE_BYTES:
+            # Renaming sets this time. Writing to a mapping sets none.
+            if now - status.st_ctime > SPARE_S or kept > SPARE_BYTES:
                 _free(spare.path)
 
 

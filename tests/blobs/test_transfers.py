@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+from functools import partial
 
 import numpy as np
 import pytest
@@ -93,6 +94,22 @@ def test_spare_files_make_room_for_a_result(tmp_path, monkeypatch):
     with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 0)) as folder:
         folder.add("result", 1, lambda file: os.write(file, b"x"))
         assert folder.names() == ["result"] and not [*tmp_path.iterdir()]
+
+
+def test_a_result_takes_the_spare_file_that_fits(tmp_path):
+    sizes, files = [100_000, 1_100_000, 3_300_000], {}
+
+    def write(size, file):
+        os.pwrite(file, bytes(size), 0)
+        assert files.setdefault(size, os.fstat(file).st_ino) == os.fstat(file).st_ino
+
+    shared_files.free_spare()
+    with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 1 << 60)) as folder:
+        for sizes_in_order in sizes, sizes[::-1], sizes[1:] + sizes[:1]:
+            for size in sizes_in_order:
+                folder.add(str(size), size, partial(write, size))
+            for size in sizes:
+                folder.remove(str(size))
 
 
 def test_the_next_executor_removes_what_a_killed_one_has_begun_to_write(tmp_path):
