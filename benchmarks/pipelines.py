@@ -4,7 +4,8 @@
 
 The program and the three schedulers are on a third machine. Each contender runs one call at a time on each of
 the two, and gets the same graph at once. Ours may take 0.8 of the faster rival's time, and move no more bytes
-than the rival that moves fewer. Words select rows.
+than the rival that moves fewer. A further run gives the peak memory, ours and Dask's. Three rows limit
+only that: to half of Dask's in "fold", and to Dask's in "anomaly" and "transposed". Words select rows.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import numpy as np
 import ray_sched
 from benchmarks.bench import Check
 from benchmarks.machines import HEAD, LACKING, Network, are_possible, link_bytes
+from benchmarks.peak_memory import Memory
 
 MB: Final = 1_000_000
 PARTS: Final = 16
@@ -34,6 +36,10 @@ DASK: Final = f"tcp://{HEAD}:8786"
 FOR_RAY: Final = """--object-store-memory 2000000000 --resources '{"task": 1}'"""
 """Our executor has the machine's CPU, so Ray's tasks take turns by another resource."""
 ROUND_TRIP_S: Final = 0.05
+STEP_S: Final = 0.1
+MEMORY_LIMITS: Final = {"fold": 0.5, "anomaly": 1.0, "transposed": 1.0}
+"""These rows are there for their memory. They have no other limits, no Ray tasks, and one round."""
+ROWS: Final = ("chain", "tree", "shuffle", "groupby", *MEMORY_LIMITS, "distant")
 
 Submit = Callable[..., Any]
 """Takes a function and its arguments, and returns a future."""
@@ -89,6 +95,36 @@ def shuffle(submit: Submit) -> Any:
     return submit(total, *[submit(total, submit(join, *column)) for column in zip(*parts, strict=True)])
 
 
+def slow_step(before: float, array: Any) -> float:
+    time.sleep(STEP_S)
+    return before + float(array.mean())
+
+
+def fold(submit: Submit) -> Any:
+    """A slow step takes 80 arrays of 10 MB, one after the other."""
+    result = 0.0
+    for index in range(80):
+        result = submit(slow_step, result, submit(load, index, 10 * MB))
+    return result
+
+
+def _square() -> Any:
+    """Return a Dask array of 64 parts of 8 MB. Its sums are exact."""
+    random = importlib.import_module("dask.array").random.default_rng(1)
+    return random.integers(100, size=(8000, 8000), chunks=1000)
+
+
+def anomaly(scheduler: Any) -> float:
+    """The largest difference from the mean of a column."""
+    x = _square()
+    return float((x - x.mean(axis=0)).max().compute(scheduler=scheduler))
+
+
+def transposed(scheduler: Any) -> float:
+    x = _square()
+    return float((x + x.T).sum().compute(scheduler=scheduler))
+
+
 def table(seed: int) -> Any:
     pd = importlib.import_module("pandas")
     random, rows = np.random.default_rng(seed), 500_000
@@ -124,13 +160,19 @@ def _graph_on_ray(submit: Submit, graph: Any, keys: Any, **_: Any) -> Any:
     return results(keys)
 
 
-def _rows() -> dict[str, dict[str, Callable[[], float]]]:
+def _rows() -> tuple[dict[str, dict[str, Callable[[], float]]], dict[str, Memory]]:
+    """Return the contenders of each row, and the memory of those for which it is measured."""
     import distributed
     import ray
 
     ray.init(f"{HEAD}:6379", _node_ip_address=HEAD, log_to_driver=False, configure_logging=False)
     ours, dask = ray_sched.connect(HEAD), distributed.Client(DASK, timeout=120, set_as_default=False)
     dask.wait_for_workers(2)
+    on_dask = partial(dask.submit, pure=False)
+    memory = {
+        "ours": Memory("^ray::(Executor|Ingress|Kvs)", ours.submit, has_files=True),
+        "Dask": Memory("dask (worker|scheduler)", on_dask),
+    }
     remote = ray.remote(num_cpus=0, resources={"task": 1})
     tasks = {each: remote(each) for each in (load, clean, add, part, join, total, _run_node)}
 
@@ -141,22 +183,27 @@ def _rows() -> dict[str, dict[str, Callable[[], float]]]:
         return {
             "ours": lambda: graph(ours.submit).result(),
             "Ray tasks": lambda: ray.get(graph(on_ray)),
-            "Dask": lambda: graph(partial(dask.submit, pure=False)).result(),
+            "Dask": lambda: graph(on_dask).result(),
         }
 
     schedulers = {"ours": ours, "Ray tasks": partial(_graph_on_ray, on_ray), "Dask": dask}
-    return {
-        **{graph.__name__: contenders(graph) for graph in (chain, tree, shuffle)},
-        "groupby": {name: partial(groupby, scheduler) for name, scheduler in schedulers.items()},
-    }
+    rows = {graph.__name__: contenders(graph) for graph in (chain, tree, shuffle, fold)}
+    for compute in groupby, anomaly, transposed:
+        rows[compute.__name__] = {name: partial(compute, each) for name, each in schedulers.items()}
+    for row in MEMORY_LIMITS:
+        del rows[row]["Ray tasks"]
+    return rows, memory
 
 
-def _compare(row: str, contenders: Mapping[str, Callable[[], float]], rounds: int) -> bool:
+def _compare(
+    row: str, contenders: Mapping[str, Callable[[], float]], memory: Mapping[str, Memory], rounds: int
+) -> bool:
     """Print a row, and return whether it is within the limits. A first round does not count."""
     seconds: dict[str, list[float]] = {name: [] for name in contenders}
     moved: dict[str, list[float]] = {name: [] for name in contenders}
+    peaks = {name: each.peak_of(contenders[name]) / MB for name, each in memory.items()}
     results = set()
-    for _ in range(1 + rounds):
+    for _ in range(1 + (1 if row in MEMORY_LIMITS else rounds)):
         for name, run in contenders.items():
             time.sleep(0.3)  # the one before frees its results
             before, began = link_bytes(), time.perf_counter()
@@ -166,11 +213,20 @@ def _compare(row: str, contenders: Mapping[str, Callable[[], float]], rounds: in
     if len(results) > 1:
         raise RuntimeError(f"{row}: the results differ: {results}")
     times, sizes = ([statistics.median(each[1:]) for each in by.values()] for by in (seconds, moved))
-    checks = (
-        Check("times the faster one", times[0] / min(times[1:]), TIME_LIMIT, at_least=False),
-        Check("MB more", sizes[0] - min(sizes[1:]), NOISE_MB, at_least=False),
+    if row in MEMORY_LIMITS:
+        checks = [
+            Check("times Dask's memory", peaks["ours"] / peaks["Dask"], MEMORY_LIMITS[row], at_least=False)
+        ]
+    else:
+        checks = [
+            Check("times the faster one", times[0] / min(times[1:]), TIME_LIMIT, at_least=False),
+            Check("MB more", sizes[0] - min(sizes[1:]), NOISE_MB, at_least=False),
+        ]
+    figures = (
+        f"{name} {s:.2f} s, {mb:.1f} MB moved"
+        + (f", {peaks[name]:.0f} MB at the peak" if name in peaks else "")
+        for name, s, mb in zip(contenders, times, sizes, strict=True)
     )
-    figures = (f"{name} {s:.2f} s, {mb:.1f} MB" for name, s, mb in zip(contenders, times, sizes, strict=True))
     print(f"{row}: {'; '.join(figures)}\n    {'; '.join(map(str, checks))}", flush=True)
     return all(check.passed for check in checks)
 
@@ -212,15 +268,15 @@ def _on_machines(with_distant: bool) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pipelines", description=__doc__)
-    parser.add_argument("words", nargs="*", default=["chain", "tree", "shuffle", "groupby", "distant"])
+    parser.add_argument("words", nargs="*", default=ROWS)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--on", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.on == "distant":
         return not _round_trips()
     if options.on == "head":
-        rows = {row: each for row, each in _rows().items() if row in options.words}
-        passed = [_compare(row, contenders, options.rounds) for row, contenders in rows.items()]
+        rows, memory = _rows()
+        passed = [_compare(row, rows[row], memory, options.rounds) for row in options.words if row in rows]
         return not all(passed)
     if not are_possible():
         sys.exit(LACKING)
