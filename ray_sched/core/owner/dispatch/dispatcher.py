@@ -111,7 +111,8 @@ class Dispatcher:
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
             config, self.waiting, executors, self._choice, self.traits, self._messages.bytes_of,
-            self._is_short, rules.executor_of, lambda call: self._request_with_references(call, call.header.name),
+            self._is_short, rules.executor_of,
+            lambda call: self._request_with_references(call, call.header.name),
         )  # fmt: skip
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
