@@ -10,12 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 STEP_S: Final = 1.0
-"""A smaller change counts at once."""
+"""A smaller change of the system's clock counts at once."""
 SETTLE_S: Final = 30.0
 
 
 class SteadyClock:
-    """An offset is the Unix time minus the monotonic time."""
+    """The Unix time, kept as an offset: the Unix time minus the monotonic time."""
 
     def __init__(self, offset_s: float) -> None:
         self.offset_s = offset_s
@@ -24,7 +24,7 @@ class SteadyClock:
         self._stepped_at = 0.0
 
     def follow(self, offset_s: float, now: float) -> bool:
-        """Take in a reading of the system's clock. Return whether this clock makes a step now."""
+        """Process a reading of the system's clock. Return whether this clock makes a step now."""
         if abs(offset_s - self._seen_s) > STEP_S:
             self._stepped_at = now
         self._seen_s = offset_s

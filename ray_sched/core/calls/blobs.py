@@ -1,18 +1,19 @@
-"""Where are the large results, and who needs them?
+"""Tracks where the large results are, and who needs them.
 
 A large result is a *blob*: it stays in the folder of the machine that has made it, and the call's answer only
 says where it is. Machines that run calls with it get copies. The key-value store gets a copy if the last
 machine leaves, or if somebody cannot fetch it.
 
 A blob is removed when nothing holds its call: no future of its caller, and no open call. A call with
-`retries` keeps its arguments, and its inputs stay in the table without their blobs. So it can be made again.
+`retries` keeps its arguments, and its inputs stay in the table without their blobs. So a lost blob can be
+made again.
 
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
 and the blob only saves readers the way there.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
-which repairs lost messages and tells a restarted Ingress of the copies.
+which repairs lost messages and shows a restarted Ingress where the copies are.
 """
 
 from __future__ import annotations
@@ -37,32 +38,33 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import BLOB_ORDERS
 
 BLOBS: Final = "ray_sched/blobs/"
-"""Prefix of the keys of blobs in the store."""
+"""Prefix of the store keys of blobs."""
 COPY: Final = ".copy"
 """Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400
-"""The store removes a blob after this time, if the Ingress has failed to."""
+"""The store removes a blob after this time, if the Ingress has not removed it."""
 MAX_ORIGINS: Final = 3
 MAX_MAKERS: Final = 10_000
 MAKERS_S: Final = 60.0
-"""After this time without blobs, no function counts as one that makes them."""
+"""After this time without any blob, the Ingress forgets which functions make blobs."""
 AWAY_S: Final = 5.0
-"""A machine counts as gone after this time without executors. Its only one may be restarting."""
+"""A machine counts as gone after this time without executors. Its only executor may be restarting."""
 REPEAT_S: Final = 2.0
-"""Time after which an executor is told again to copy a blob to the store."""
+"""Time after which the order to copy a blob to the store is sent again."""
 REFUSED_S: Final = 10.0
-"""The same, after the store has refused it."""
+"""Time before the next attempt to copy a blob that the store has refused."""
 LINGER_S: Final = 10.0
-"""Time for which the blob of a stored result stays without a holder. A call that reads it often follows."""
+"""Time for which the blob of a stored result stays without a holder. A call that reads it often comes soon.
+"""
 CLAIM_S: Final = 60.0
-"""Time that a client has to look its futures up, once a restarted Ingress has heard from it."""
+"""Time that a client has to look up its futures, from its first message to a restarted Ingress."""
 FUTURES_S: Final = 86_400.0
-"""Time for which the futures of a silent client count, since its computer may sleep."""
+"""Time for which a silent client keeps its futures. It is long, because the client's computer may sleep."""
 LOST: Final = "its result was lost with its machine"
 
 
 def blob_prefix(scheduler: str) -> str:
-    """Return how the names of a scheduler's blobs begin. Executors may serve several."""
+    """Return the prefix of the names of a scheduler's blobs. An executor may serve several schedulers."""
     return f"{zlib.crc32(scheduler.encode()):x}-"
 
 
@@ -85,7 +87,11 @@ def why_not_again(call: Call) -> str:
 
 
 def _has_reader(call: Call) -> bool:
-    """A job's program may have ended long ago. So its future counts only if it has confirmed the answer."""
+    """Return whether a call or a future still needs this call's blob.
+
+    The program that made a job may have ended long ago. So a job's future counts only if the program has
+    confirmed the answer.
+    """
     holders = call.holders
     is_doubtful = call.header.is_job and Holder.CALLER in holders
     return Holder.CALL in holders or (Holder.FUTURE in holders and not is_doubtful)
@@ -117,19 +123,19 @@ class Blob:
     def __init__(self, call: Call, ref: cb.BlobRef) -> None:
         self.call, self.name, self.size, self.key = call, ref.name, ref.size, ref.key
         self.machines: dict[str, None] = {}
-        """Those that have it, or that have got a call for which they fetch it."""
+        """The machines that have the blob, or that were sent a call for which they fetch it."""
         self.write: Write | None = None
-        """Set for a copy."""
+        """The write to the store, if this blob is the copy of a kept result."""
         self.is_stored = False
-        """True if the call's answer names a key of the store, and no longer this blob."""
+        """True if the call's answer names a store key, and no longer this blob."""
         self.asked: ExecutorSession | None = None
-        """The executor that was last told to copy it to the store."""
+        """The executor that got the latest order to copy the blob to the store."""
         self.asked_at = -math.inf
         self.error = ""
-        """Why the store has refused it the last time."""
+        """The error with which the store last refused the blob."""
 
     def take_error(self) -> str:
-        """Return `error` once: the next request tries again."""
+        """Return `error` and clear it, so that the next request tries again."""
         error, self.error = self.error, ""
         return error
 
@@ -142,9 +148,9 @@ class Machine:
     def __init__(self, until: float) -> None:
         self.blobs: dict[Blob, None] = {}
         self.sessions: dict[ExecutorSession, bool] = {}
-        """Its executors, each with whether it stays."""
+        """The machine's executors. The value is False for an executor that is leaving."""
         self.until = until
-        """When it is gone, if it has no executors."""
+        """The time at which the machine counts as gone, if it has no executors."""
 
     @property
     def stays(self) -> bool:
@@ -156,10 +162,10 @@ class Blobs:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
         self.settled: list[Blob] = []
-        """Those for which `keep` has ended, in whatever way. `Inputs` empties the list."""
+        """The blobs whose `keep` has ended, with or without success. `Inputs` empties the list."""
         self.copies: dict[Call, Blob] = {}
         self.written: deque[Written] = deque()
-        """The owner passes these on."""
+        """The writes of copies that have ended. The owner passes them on to `Results`."""
         self._table = table
         self._effects = effects
         self._executor_timeout_s = config.scheduler.executor_timeout_s
@@ -168,7 +174,7 @@ class Blobs:
         self._by_name: dict[str, Blob] = {}
         self._keeping: dict[Blob, None] = {}
         self._lingering: deque[tuple[float, Blob]] = deque()
-        """The blobs of stored results, each with the time at which its holders are looked at."""
+        """The blobs of stored results, each with the time at which to check its holders."""
         self._to_remove = defaultdict[str, list[str]](list)
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
@@ -179,7 +185,7 @@ class Blobs:
     # --- the life of a blob ---
 
     def add(self, call: Call, inputs: Sequence[Call], now: float) -> None:
-        """A call has ended with a blob, perhaps again."""
+        """Register the blob with which a call has ended. It replaces an earlier blob of that call."""
         self.remove(call)
         ref = answer_forms.blob_in(call.answer)
         blob = self.of[call] = self._by_name[ref.name] = Blob(call, ref)
@@ -237,7 +243,7 @@ class Blobs:
         return [*reversed(unused)]
 
     def answer(self, blob: Blob) -> bytes:
-        """Return where a blob is now."""
+        """Return an answer that says where a blob is now."""
         servers = [[*self.machines[ip].sessions] for ip in blob.machines]
         turns = [each[turn] for turn in range(MAX_ORIGINS) for each in servers if turn < len(each)]
         origins = [session.origin for session in turns[:MAX_ORIGINS]]
@@ -248,7 +254,7 @@ class Blobs:
     # --- results that are kept ---
 
     def write(self, write: Write, now: float) -> None:
-        """Let a machine carry out a write whose content names a copy. Its end is in `written`."""
+        """Let a machine carry out a write whose content names a copy. The outcome will be in `written`."""
         assert write.call is not None
         ref = answer_forms.blob_in(write.content)
         copy = self.copies[write.call] = self._by_name[ref.name] = Blob(write.call, ref)
@@ -265,7 +271,7 @@ class Blobs:
         self.written.append(Written(copy.write, error, is_lost))
 
     def on_stored(self, call: Call, now: float) -> None:
-        """A call's answer has become a key of the store."""
+        """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
         blob.is_stored = True
@@ -288,13 +294,16 @@ class Blobs:
     # --- blobs in the store ---
 
     def keep(self, blob: Blob, now: float) -> None:
-        """Let a machine copy a blob to the store. It is in `settled` when that has ended."""
+        """Let a machine copy a blob to the store.
+
+        The blob is added to `settled` when the copying has ended.
+        """
         if blob.machines and blob not in self._keeping and not blob.is_stored:
             self._keeping[blob] = None
             self._ask(blob, now)
 
     def lasting_answer(self, call: Call) -> bytes:
-        """Return a call's answer for the journal: with the key of its blob, if the store has that."""
+        """Return a call's answer for the journal. It has the blob's store key, if the store has the blob."""
         blob = self.of.get(call)
         if blob is None or not blob.key:
             return call.answer
@@ -304,7 +313,10 @@ class Blobs:
         return answer_forms.of_blob(ref)
 
     def on_unreachable(self, blob: Blob, key: str, now: float) -> None:
-        """Somebody could not fetch a blob; with a `key`, not even from there in the store."""
+        """Handle a blob that a reader could not fetch.
+
+        `key` is the store key that the reader tried, if any.
+        """
         if blob.is_stored:
             self.remove(blob.call)
             return
@@ -317,8 +329,12 @@ class Blobs:
         return blob in self._keeping
 
     def _ask(self, blob: Blob, now: float) -> None:
-        """Ask the same executor again if possible, because only that one knows what it has begun."""
-        ips = self.machines if blob.write and blob.key else blob.machines  # each can read it from the store
+        """Order an executor to write a blob to the store.
+
+        A repeated order goes to the same executor if possible, because only that one knows what it has begun.
+        """
+        # every machine can read it from the store
+        ips = self.machines if blob.write and blob.key else blob.machines
         sessions = next(filter(None, (self.machines[ip].sessions for ip in ips)), None)
         if sessions is None:
             return
@@ -352,7 +368,11 @@ class Blobs:
             self._settle(blob)
 
     def _record_key(self, blob: Blob, now: float) -> None:
-        """STORE also says that the call's write has ended. So if there is one, its end makes the record."""
+        """Record a blob's store key in the table, with a STORE event.
+
+        STORE also means that the call's write has ended. So if a write is in flight, its end makes the
+        record.
+        """
         call = blob.call
         if Holder.WRITE not in call.holders and not blob.is_stored:
             result = replace(call.result, answer=self.lasting_answer(call))
@@ -379,8 +399,10 @@ class Blobs:
     # --- machines ---
 
     def on_executor(self, session: ExecutorSession, stays: bool, now: float) -> None:
-        """An executor has a new server, or leaves. If it is the last one, its machine hands its blobs
-        over."""
+        """Note that an executor has a new blob server, or is leaving.
+
+        If no executor stays on the machine, the blobs that only this machine has are copied to the store.
+        """
         machine = self._machine(session.address[0], now)
         machine.sessions[session] = stays
         for blob in [] if machine.stays else self._only_on(machine):
@@ -395,9 +417,10 @@ class Blobs:
         self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], sessions: Iterable[ExecutorSession],
         now: float,
     ) -> None:  # fmt: skip
-        """Take in what an executor says about the blobs of its machine.
+        """Process an executor's list of the blobs on its machine.
 
-        `sessions` has those, too, that have not reported since a restart: their runs may have made blobs.
+        `sessions` includes executors that have not reported since a restart, because their runs may have made
+        blobs.
         """
         for each in kept:
             self._on_kept(ip, each, now)
@@ -410,10 +433,10 @@ class Blobs:
                 self._to_remove[ip].append(name)
 
     def may_leave(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
-        """Return whether an idle executor may leave, and count on that if so.
+        """Return whether an idle executor may leave. If it may, mark it as leaving.
 
-        The last one of a machine stays while only this machine has a result of the `needed` calls. It also
-        stays until the store has all others, which this begins.
+        The last executor of a machine stays while only this machine has a result of the `needed` calls. It
+        also stays until the store has the machine's other blobs. This method starts to copy them.
         """
         machine = self._machine(session.address[0], now)
         if any(copy.asked is session for copy in self.copies.values()):
@@ -437,8 +460,10 @@ class Blobs:
         return machine is not None and not machine.stays and bool(self._only_on(machine))
 
     def _only_on(self, machine: Machine) -> list[Blob]:
-        """Return the blobs that would be lost with a machine. Other machines count if they have made one: a
-        copy may be incomplete."""
+        """Return the blobs that would be lost with a machine.
+
+        Another machine counts only if it has made the blob, because a fetched copy may be incomplete.
+        """
         return [
             blob
             for blob in machine.blobs
@@ -464,7 +489,7 @@ class Blobs:
             self._ask(blob, now)
 
     def flush(self) -> None:
-        """Tell the machines which blobs to remove."""
+        """Send each machine the names of the blobs to remove."""
         while self._to_remove:
             ip, names = self._to_remove.popitem()
             if (machine := self.machines.get(ip)) is not None and machine.sessions:
@@ -485,10 +510,10 @@ class Blobs:
 
 
 class HeldFutures:
-    """The calls with blobs whose futures each client has. Each of these calls has the holder `FUTURE`.
+    """For each client, the calls with blobs whose futures it has. These calls have the holder `FUTURE`.
 
-    This is not in the journal: a client that sees a restart looks these calls up again. Until it has had
-    the time for that, it counts as having all its calls with blobs.
+    This is not in the journal: a client that sees a restart looks these calls up again. Until the time for
+    that is over, the client counts as having the futures of all its calls with blobs.
     """
 
     def __init__(self) -> None:
@@ -520,7 +545,7 @@ class HeldFutures:
             self._unclaimed[caller] = min(until, now + CLAIM_S), ids
 
     def release(self, release: pb.Release) -> list[Call]:
-        """Return the calls that have to lose that holder, as the following methods do."""
+        """Return the calls that must lose the holder `FUTURE`. `depart` and `expire` return the same."""
         caller = release.caller
         calls = self._calls.get(caller, {})
         ids = calls.keys() - {*release.ids} if release.all_others else release.ids

@@ -28,10 +28,11 @@ from ray_sched.wire.codec import parse
 
 MAX_CACHED_BYTES: Final = 10_000
 KEPT_PRINTS: Final = 50
-"""So many of a failed job's last lines are kept."""
+"""How many of the last printed lines of a failed job are kept."""
 
 CallerId = bytes | str
-"""Who takes turns in the queue: a client's address for results, or its connection."""
+"""What identifies a client when clients take turns in the queue: its address for results, or its connection.
+"""
 
 
 class Holder(str, Enum):
@@ -54,9 +55,9 @@ class Result:
     """What a call has ended with."""
 
     answer: bytes
-    """What its caller gets: see `wire/answer_forms.py`."""
+    """What the caller gets: see `wire/answer_forms.py`."""
     is_kept: bool = False
-    """True if the store gets it, even if no option of the call asks for that."""
+    """True if the result is stored even if no option of the call asks for that."""
     lattice_type: int = 0
     stored: bytes = b""
     """What the store gets, if that is not `answer`. It is a lattice if there is a `lattice_type`."""
@@ -67,13 +68,13 @@ NO_RESULT: Final = Result(b"")
 
 @dataclass(slots=True)
 class AttemptNotes:
-    """What executors have reported during a call's present attempt. The journal does not have it."""
+    """What executors have reported during a call's present attempt. This is not in the journal."""
 
     work: cb.WorkDone | None = None
     arguments: str = ""
-    """Those of a job, in short."""
+    """A short text of a job's arguments."""
     prints: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT_PRINTS))
-    """The last lines of a job."""
+    """The last lines that a job has printed."""
 
     def add(self, progress: cb.Progress) -> None:
         if progress.HasField("work"):
@@ -94,10 +95,13 @@ class Queue(Protocol):
 
 
 class Header:
-    """A parsed `CallHeader`. It has the fields that each call needs as attributes, which are faster."""
+    """A parsed `CallHeader`.
+
+    The fields that every call needs are also attributes, which are faster to read.
+    """
 
     def __init__(self, raw: bytes) -> None:
-        """Raises BadMessageError."""
+        """Parse a serialized `CallHeader`. Raises BadMessageError."""
         self.raw = raw
         self.fields = fields = parse(pb.CallHeader, raw)
         self.options = options = fields.options
@@ -107,20 +111,20 @@ class Header:
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.is_step = fields.HasField("step")
         self.has_files = fields.has_files and not self.is_step
-        """Whether its calls may hold large arguments. A step gets those of its DAG call."""
+        """True if the calls may hold large arguments. A step does not: it gets those of its DAG call."""
         self.is_continued = bool(fields.continuation.name)
         is_causal, writer = fields.consistency != cb.NORMAL, fields.client_id or "base"
         to = Destination(
             "", fields.response_address, fields.result_key, is_causal, writer, False, self.reply_to
         )
         self.to = to = to.continued(fields.continuation)
-        """Where the caller waits. Its key is empty unless the caller has chosen one."""
+        """Where the caller waits for the result. The store key is empty unless the caller has chosen one."""
         self.is_stored = not to.address and bool(to.key or not to.reply_to)
-        """Whether the caller may read the result from the store. Then it is stored before it is answered."""
+        """True if the caller may read the result from the store. Then the write comes before the answer."""
         self.is_kept = bool(options.key or options.detached)
-        """Whether other programs may ask for the result."""
+        """True if other programs may ask for the result."""
         self.least_kept_s = options.key_ttl_s if options.key else 0.0
-        """Its row and its result are kept for at least as long as the key that its caller has asked for."""
+        """The call's row and result are kept for at least this time: as long as its idempotency key."""
         self.is_job = options.detached and not self.is_step
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
@@ -128,15 +132,15 @@ class Header:
         self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if an original client has made the call."""
         self.is_followed = self.is_kept or self.is_ruled
-        """Whether others are told of its transitions."""
+        """True if the ledger or the limits must see the call's transitions."""
         self.is_of_map, self.chunk_size = fields.HasField("chunk_size"), fields.chunk_size
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
-        """The headers of its steps: see `DagRun.header_of`."""
+        """A cache of the headers of the call's steps: see `DagRun.header_of`."""
 
     def key_of(self, call_id: str) -> str:
-        """Return the key at which a call's result is stored, if it is."""
+        """Return the store key for a call's result."""
         return self.to.key or (ONCE + call_id if self.is_kept else call_id)
 
     def parse_arguments(self, arguments: bytes) -> list[cb.Arguments]:
@@ -158,12 +162,15 @@ _cached_header: Final = lru_cache(maxsize=1024)(Header)
 
 
 def header_of(raw: bytes) -> Header:
-    """Return the same object for equal bytes, usually. Raises BadMessageError."""
+    """Return the parsed header. Equal bytes usually give the same object. Raises BadMessageError."""
     return _cached_header(raw) if len(raw) <= MAX_CACHED_BYTES else Header(raw)
 
 
 class Call:
-    """Only `CallTable` changes the fields up to `inputs`. Times are seconds of the node's monotonic clock."""
+    """A call, or a block of the items of a map.
+
+    Only `CallTable` changes the fields up to `inputs`. Times are seconds of the node's monotonic clock.
+    """
 
     __slots__ = (  # noqa: RUF023  # in the order of their meaning
         "id", "header", "arguments", "count", "came_at", "state", "run", "result", "failures", "marks",
@@ -176,37 +183,37 @@ class Call:
         self.id = id
         self.header = header
         self.arguments = arguments
-        """Serialized, as in `Batch`. Empty once they cannot be needed again."""
+        """The serialized arguments, as in `Batch`. Empty once the call cannot run again."""
         self.count = 1
-        """How many items it has, if it is a block of a map: see `wire/blocks.py`."""
+        """The number of items, if this is a block of a map: see `wire/blocks.py`."""
         self.came_at = came_at
         self.state: State = IN_QUEUE
         self.run = 0
-        """The number of its run while it is `Sent`. The further items of a block have the next numbers."""
+        """The number of the run while the call is `Sent`. A block's further items have the next numbers."""
         self.result = NO_RESULT
-        """Set while it is `Ended`."""
+        """The result, while the call is `Ended`."""
         self.failures = 0
         """Attempts that count against `retries`."""
         self.marks: tuple[str, ...] = ()
-        """The events of `states.MARKS` that have happened to it."""
+        """The events of `states.MARKS` that have happened to the call."""
         self.latest: Transition | None = None
-        """The last entry of its history."""
+        """The last entry of the call's history."""
         self.inputs: tuple[str, ...] = ()
-        """The ids of the calls whose results it needs."""
+        """The ids of the calls whose results this call needs."""
         self.turn = header.turn or turn
         self.queue: Queue | None = None
         self.holders: dict[Holder, int] = {}
-        """How many holders of each kind it has. `Holds` releases them."""
+        """The number of holders of each kind. `Holds` releases them."""
         self.input_bytes = 0
-        """What its inputs add to each run."""
+        """The bytes that the call's inputs add to each run."""
         self.notes: AttemptNotes | None = None
-        """The table removes them when the attempt ends."""
+        """What executors have reported about the present attempt. The table clears it when that ends."""
 
     def add_holder(self, holder: Holder) -> None:
         self.holders[holder] = self.holders.get(holder, 0) + 1
 
     def remove_holder(self, holder: Holder) -> None:
-        """Raises KeyError if the call has no such holder."""
+        """Remove one holder of this kind. Raises KeyError if the call has none."""
         if others := self.holders.pop(holder) - 1:
             self.holders[holder] = others
 
@@ -220,18 +227,20 @@ class Call:
 
     @property
     def outcome(self) -> int | None:
-        """The `Outcome.Kind` with which it has ended; None in all other states."""
+        """The `Outcome.Kind` with which the call has ended; None in all other states."""
         return self.state.kind if isinstance(self.state, Ended) else None
 
     @property
     def is_over(self) -> bool:
-        """True if it has ended, or is with original executors, which do not report its end."""
+        """True if the call has ended, or is with original executors, which do not report its end."""
         return isinstance(self.state, (Ended, HandedOver))
 
     @property
     def is_provisional(self) -> bool:
-        """True while only a machine has a large result that the store has to get. If that machine fails, so
-        does the attempt."""
+        """True while only a machine has a large result that must be stored.
+
+        If that machine fails, the attempt fails.
+        """
         header, result = self.header, self.result
         if not (header.is_kept or header.is_stored) or header.is_step or self.latest_event != END:
             return False
@@ -243,37 +252,37 @@ class Call:
 
     @property
     def work(self) -> cb.WorkDone | None:
-        """How far its function is, if that runs and has reported it."""
+        """The progress that the running function has reported; None if there is none."""
         return None if self.notes is None else self.notes.work
 
     @property
     def latest_event(self) -> str:
-        """The event of its latest transition; "" if it has had none."""
+        """The event of the call's latest transition; "" if it has had none."""
         return "" if self.latest is None else self.latest.event
 
     @property
     def changed_at(self) -> float:
-        """The time of its latest transition, or of its acceptance."""
+        """The time of the call's latest transition, or of its acceptance."""
         return self.came_at if self.latest is None else self.latest.at
 
     @property
     def last_error(self) -> str:
-        """The error of its latest failed attempt, as far as its history has it."""
+        """The error of the call's latest failed attempt, as far as its history has it."""
         pauses = (each.state for each in self.history() if isinstance(each.state, Paused))
         return next((pause.error for pause in pauses if pause.error is not None), "")
 
     def history(self) -> Iterator[Transition]:
-        """Yield its transitions, the latest first."""
+        """Yield the call's transitions, the latest first."""
         transition = self.latest
         while transition is not None:
             yield transition
             transition = transition.before
 
     def sent_at(self) -> float | None:
-        """Return when its latest attempt began; None if there was none."""
+        """Return when the call's latest attempt began; None if there was none."""
         return next((each.at for each in self.history() if each.event in (SEND, EXPAND)), None)
 
 
 def count_of(calls: Sequence[Call]) -> int:
-    """Return how many calls these records with one header are. Each item of a block is one."""
+    """Return the number of calls in records with one header. Each item of a block counts as a call."""
     return sum([call.count for call in calls]) if calls[0].header.is_of_map else len(calls)

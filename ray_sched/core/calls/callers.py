@@ -21,17 +21,17 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import ANSWERS
 
 MESSAGE_BYTES: Final = 1 << 20
-"""A message with so many bytes takes no further answers."""
+"""A message of this size takes no further answers."""
 CALL_BYTES: Final = 500
-"""The memory of a call besides its result."""
+"""The memory that a call takes besides its result."""
 QUIET_S: Final = 0.5
-"""After this time without a message, an unconfirmed one may be lost."""
+"""After this time without a message, an empty one is sent, so that the client notices a lost one."""
 IDLE_S: Final = 60.0
-"""A stream ends if its client is silent for this time, and has confirmed everything..."""
+"""A stream ends after its client has been silent for this time, if all answers are confirmed."""
 KEPT_S: Final = 86_400.0
-"""...or for this time, since its computer may sleep..."""
+"""A stream with unconfirmed answers ends after this silence. It is long, because a computer may sleep."""
 CROWDED_S: Final = 10.0
-"""...or for this time, while the unconfirmed answers of all clients take too much memory."""
+"""Replaces `KEPT_S` while the unconfirmed answers of all clients take too much memory."""
 MAX_DEPARTED: Final = 10_000
 
 Recipient = tuple[str, str]
@@ -55,7 +55,7 @@ class _Stream:
 
 
 class Callers:
-    """`first_stream` is a random number."""
+    """The streams of answers to all clients. `first_stream` is a random number."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class Callers:
             self._unsent[stream] = None
 
     def progress(self, to: Recipient, id: str, progress: cb.Progress, now: float) -> None:
-        """As `answer`, for an item or for printed lines."""
+        """Send an item or printed lines with the next `flush`."""
         if not to[0]:
             self.answer(to, [id], [answer_forms.running(progress)], now)
         elif (stream := self._stream(to, now)) is not None:
@@ -108,7 +108,7 @@ class Callers:
             self._send(next(iter(self._unsent)), now)
 
     def confirm(self, confirmation: pb.Confirmation, now: float) -> int:
-        """Take in what a client has received, and return the id of its stream."""
+        """Process a client's confirmation of received answers, and return the id of its stream."""
         stream = self._stream((confirmation.caller, confirmation.reply_to), now)
         if stream is None:
             return 0
@@ -125,7 +125,7 @@ class Callers:
         return stream.id
 
     def depart(self, caller: str, now: float) -> None:
-        """A client has ended. It gets no further answers."""
+        """Note that a client has ended. It gets no further answers."""
         self._departed[caller] = None
         if len(self._departed) > MAX_DEPARTED:
             self._departed.popitem(last=False)

@@ -7,36 +7,40 @@ from typing import Final, NamedTuple
 from ray_sched.wire import cloudburst_pb2 as cb
 
 ONCE: Final = "ray_sched/once/"
-"""Prefix of the keys of results that several callers share."""
+"""Prefix of the store keys of results that several callers share."""
 
 SHARED_VALUES: Final = "ray_sched/shared/"
-"""Prefix of the keys of `Client.share`. Then come the program, a number and a hash, with slashes between
-them. Removing a key that ends with a slash removes all below it. Any write renews a key's time to live."""
+"""Prefix of the store keys of `Client.share`. The program, a number and a hash follow, separated by slashes.
+
+Removing a store key that ends with a slash removes all below it. Any write renews the time to live.
+"""
 GIVEN: Final = "ray_sched/given/"
-"""Prefix of the keys of large arguments."""
+"""Prefix of the store keys of large arguments."""
 RESULTS: Final = "ray_sched/results/"
-"""Prefix of the keys at which the results of long calls are kept, by the call's id. The option `key` of a
-call leads to its result from here, too: there is `STORED` and the result's key."""
+"""Prefix of the store keys at which the results of long calls are kept. The call's id follows.
+
+An idempotency key may follow instead. Then the value is a link: `STORED` and the result's store key.
+"""
 SENT_WHOLE_BYTES: Final = 1 << 16
-"""A larger result that is stored for its caller is not sent, too: the caller reads it if it wants it."""
+"""If a result is stored for its caller and is larger than this, the caller is sent only the store key."""
 LONG_CALL_S: Final = 1.0
 """The results of calls that ran for this time or longer are kept."""
 
 
 class Destination(NamedTuple):
-    """The caller's address, or a key of the key-value store if it gave none."""
+    """The caller's address, or a store key if the caller gave no address."""
 
     call_id: str
     address: str
     """A ZeroMQ address for the result alone, as callers of the original Cloudburst expect it."""
     key: str
-    """The call's id if the caller gave no key."""
+    """The result's store key. It is the call's id if the caller has chosen none."""
     causal: bool
     writer: str
     """The writer in the vector clock of a causal result."""
     speculative: bool
-    """Whether the call may have a result before all of its functions are done, as with MULTIEXEC or several
-    sinks."""
+    """True if the call may have a result before all its functions are done: with MULTIEXEC or several sinks.
+    """
     reply_to: str = ""
     """A ZeroMQ address for answers with the call's id (see `wire/answer_forms.py`)."""
 
@@ -76,7 +80,7 @@ class Destination(NamedTuple):
 
 
 def has_several_sinks(dag: cb.Dag) -> bool:
-    """Return whether several functions are the last ones. Each of them sends its result to the caller."""
+    """Return whether a DAG has several last functions. Each of them sends its result to the caller."""
     return len(dag.functions) - len({link.source for link in dag.connections}) > 1
 
 

@@ -1,8 +1,9 @@
 """The calls that were handed over to original executors.
 
-These store the result, or send it to the caller, and never say so. So such a call stays `HandedOver` until a
-time-out. If one of its executors ends before that, an error is stored for it, which gives way to a result.
-The call then stays in the table for a while, so that the next Ingress stores the error if this one is killed.
+An original executor stores the result or sends it to the caller, and never reports that. So the call stays
+`HandedOver` until a time-out. If one of its executors ends before that, an error is stored for the call, but
+a result takes precedence over that error. The call then stays in the table for a while, so that the next
+Ingress stores the error if this one is killed.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 
 MAX_CALLS: Final = 100_000
-"""With more, the oldest ones count as ended."""
+"""If more calls are handed over, the oldest ones count as ended."""
 LATEST_CALLS: Final = 1000
 LAST_SENDS_S: Final = 5.0
 """A killed Ingress may not have sent what it handed over in its last seconds."""
@@ -43,7 +44,7 @@ class HandedOverCalls:
         self._effects = effects
         self._timeout_s = config.scheduler.silent_call_timeout_s
         self._calls: OrderedDict[Call, float] = OrderedDict()
-        """With the times at which they were sent."""
+        """The calls, each with the time at which it was sent."""
         self._last_restored_at = -math.inf
 
     def add(self, call: Call, now: float) -> None:
@@ -54,7 +55,7 @@ class HandedOverCalls:
         self._results.hand_over(call, now)
 
     def take_back(self, call: Call) -> bool:
-        """A call has come back as its continuation. Returns False if it is not one of these."""
+        """Stop tracking a call that has come back as its continuation. Return False if it was not tracked."""
         if self._calls.pop(call, None) is None:
             return False
         call.remove_holder(Holder.EXECUTOR)
@@ -64,7 +65,7 @@ class HandedOverCalls:
         return {address for call in self._calls for address in _executors_of(call)}
 
     def latest_keys(self, dags: Iterable[str]) -> dict[str, set[str]]:
-        """Return by DAG where its latest calls store their results. Executors run calls in their order."""
+        """Return, for each DAG, the store keys of its latest calls' results. Executors run calls in order."""
         keys = {dag: set[str]() for dag in dags}
         for call in islice(reversed(self._calls), LATEST_CALLS):
             header = call.header
@@ -76,8 +77,11 @@ class HandedOverCalls:
         self._fail(lambda call: address in _executors_of(call), EXECUTOR_ENDED, now)
 
     def on_between_calls(self, address: Address, now: float) -> None:
-        """An executor reports to this Ingress for the first time, so it runs no one-shot call of an earlier
-        one. If such a call has no result, the executor has restarted."""
+        """Fail the one-shot calls that an earlier Ingress has handed over to this executor.
+
+        The executor reports to this Ingress for the first time, so it runs none of them now. If such a call
+        has no result, the executor has restarted.
+        """
 
         def is_over(call: Call) -> bool:
             is_earlier = self._calls[call] <= self._last_restored_at
@@ -86,7 +90,7 @@ class HandedOverCalls:
         self._fail(is_over, EXECUTOR_ENDED, now)
 
     def expire(self, now: float, is_silent: Callable[[Address], bool]) -> None:
-        """Forget old calls. Those of silent executors wait for `on_executor_ended`."""
+        """Forget old calls. The calls of silent executors wait for `on_executor_ended`."""
         calls, ended = self._calls, []
         for _ in range(len(calls)):
             call, at = next(iter(calls.items()))

@@ -1,4 +1,4 @@
-"""When does a call leave the table? When it is over, and its last holder has let go (see `Holder`)."""
+"""Removes a call from the table when it is over and has no holder left (see `Holder`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Holds:
             self.forget_unheld(unheld, now)
 
     def forget_unheld(self, calls: Iterable[Call], now: float) -> None:
-        """Forget those of the calls that are over, and have no holder."""
+        """Forget each of the calls that is over and has no holder."""
         unheld = [call for call in calls if not call.holders and call.is_over]
         if unheld and (unused := self._blobs.free(unheld)):
             self._table.transition(unused, FORGET, now, GONE)

@@ -1,7 +1,7 @@
 """Calls that need the results of other calls, their *inputs*.
 
-Such a call is held until all its inputs have results. It holds them until it ends, and gets their answers
-with each run. It fails with the first input that fails, without an attempt.
+Such a call is held until all its inputs have results. It keeps its inputs in the table until it ends, and
+gets their answers with each run. It fails with the first input that fails, without an attempt.
 
 | a large input | the call |
 | --- | --- |
@@ -35,7 +35,8 @@ FREED: Final = "its result is needed to make a lost one again, but was removed"
 UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"
 NOT_STORED: Final = "its result cannot be fetched from its machine, and the store does not take it"
 NOT_READY: Final = answer_forms.of_blob(cb.BlobRef(name="?"))
-"""No executor can fetch this, so the call comes back and waits."""
+"""The answer for an input that has no result now. No executor can fetch it, so the call comes back and waits.
+"""
 
 
 class InputError(NamedTuple):
@@ -50,15 +51,15 @@ class InputError(NamedTuple):
 class Inputs:
     def __init__(self, table: CallTable, blobs: Blobs, holds: Holds, *, has_ledger: bool = False) -> None:
         self.due: deque[Call] = deque()
-        """Calls that were held here, for `check`. With a queue, a long chain needs no recursion."""
+        """Held calls that need another `check`. With this queue, a long chain needs no recursion."""
         self.waiting: dict[Call, int] = {}
         """The calls that are held here, each with the number of things for which it waits."""
         self.bytes = 0
-        """Of their arguments."""
+        """The size of the waiting calls' arguments."""
         self.of: dict[Call, list[Call]] = {}
         """The inputs of each open call."""
         self.ended: list[Call] = []
-        """For the ledger, which empties it: the inputs that have ended."""
+        """The inputs that have ended. The ledger empties the list."""
         self._table = table
         self._blobs = blobs
         self._holds = holds
@@ -80,7 +81,7 @@ class Inputs:
         return bool(self.due or self._blobs.settled)
 
     def take_due(self, most: int) -> Iterator[Call]:
-        """Yield up to `most` calls for `check`. They may have left this part meanwhile."""
+        """Yield up to `most` calls for `check`. Some may no longer wait for inputs."""
         for _ in range(most):
             self.wake(self._blobs.settled)
             self._blobs.settled.clear()
@@ -98,7 +99,7 @@ class Inputs:
         return inputs
 
     def check(self, call: Call, whole: Call, now: float) -> bool | InputError:
-        """Return whether a call has its inputs, or why it never will. If it has not, it is held.
+        """Return whether a call has its inputs, or why it never will. Hold a call that has to wait for them.
 
         `whole` is the call itself, or the DAG call of which it is a step.
         """
@@ -149,7 +150,7 @@ class Inputs:
         return None
 
     def _is_missing(self, source: Call) -> bool:
-        """Return whether an input has no result yet, or has to make it again."""
+        """Return whether an input has no result yet, or its result must be made again."""
         if not answer_forms.is_blob(source.answer):
             return not source.is_over
         blob = self._blobs.of.get(source)
@@ -176,7 +177,7 @@ class Inputs:
         return b""
 
     def why_gone(self, call: Call) -> str:
-        """For a call that has ended with a blob: "" if that exists, or can be made again."""
+        """Return why a call's blob is gone for good; "" if the blob exists, or can be made again."""
         blob = self._blobs.of.get(call)
         if (blob is not None and not blob.is_lost) or not (reason := why_not_again(call)):
             return ""
@@ -191,8 +192,10 @@ class Inputs:
             self.due.extend(self._steps_with_rules)
 
     def on_missed(self, call: Call, id: str, answer: bytes, now: float) -> InputError | None:
-        """An executor could not fetch an input from where `answer` says. Hold the call, or return why it
-        fails."""
+        """Handle an input that an executor could not fetch from the place in `answer`.
+
+        Hold the call and return None, or return why the call fails.
+        """
         id = call.header.fields.input_ids.get(id, id)
         source = self._table.calls.get(id)
         blob = None if source is None else self._blobs.of.get(source)
@@ -226,13 +229,13 @@ class Inputs:
             self._waiters.setdefault(each, []).append(call)
 
     def forget(self, call: Call) -> None:
-        """A call no longer waits here."""
+        """Remove a call from the waiting ones."""
         if self.waiting.pop(call, None) is not None:
             self.bytes -= self._sizes.pop(call)
             self._steps_with_rules.pop(call, None)
 
     def wake(self, awaited: Iterable[Call | Blob]) -> None:
-        """Calls have ended, or blobs have `settled`."""
+        """Update the calls that wait for these ended calls or `settled` blobs. Put ready ones into `due`."""
         for each in awaited:
             has_failed = isinstance(each, Call) and each.has_ended and not each.has_succeeded
             for call in self._waiters.pop(each, ()):
@@ -241,7 +244,7 @@ class Inputs:
                     self.due += [call] * (not self.waiting[call])
 
     def on_over(self, calls: Sequence[Call], now: float) -> None:
-        """Calls have ended, or have gone to original executors."""
+        """Handle calls that have ended or gone to original executors: wake waiters, and release inputs."""
         self.wake(calls)
         for call in calls:
             if self._has_ledger and Holder.CALL in call.holders:
@@ -263,7 +266,9 @@ class Inputs:
         return sizes
 
     def serialized(self, call: Call, ip: str, now: float) -> bytes:
-        """Return what follows a call's arguments in a run for a machine."""
+        """Return the serialized inputs that are appended to a call's arguments in a run on the machine
+        `ip`.
+        """
         answers = {}
         for each in self.of.get(call, ()):
             answers[each.id] = self.answer_of(each)
@@ -284,7 +289,7 @@ class Inputs:
 
 
 def _by_name(answers: dict[str, bytes], ids: Mapping[str, str]) -> dict[str, bytes]:
-    """Return answers by the names that the arguments have for them. Those of steps keep their ids."""
+    """Return the answers by the names that the arguments use for them. Answers of steps keep their ids."""
     named = {*ids.values()}
     of_steps = {id: answer for id, answer in answers.items() if id not in named}
     return of_steps | {name: answers[id] for name, id in ids.items() if id in answers}

@@ -1,9 +1,11 @@
-"""Which call has a key: calls with the same function and key run once, and share the result.
+"""The index of idempotency keys: calls with the same function and key run once, and share the result.
 
-A key belongs to its call while that is open, and for `key_ttl_s` after its end. If that is 0, the call has it
-only while it waits for its first attempt. A key is free again at once if the call was cancelled or could not
-run, also because an input has failed. Keys are an index of the table, so they outlive the Ingress. The rows
-of `core/jobs` let them outlive the group, and have those that last for more than an hour.
+An idempotency key belongs to its call while the call is open, and for `key_ttl_s` after its end. If
+`key_ttl_s` is 0, the call has the key only while it waits for its first attempt. A key is free again at once
+if the call was cancelled or could not run, for example because an input has failed.
+
+This is an index of the table, so the keys outlive the Ingress. The rows of `core/jobs` let them outlive the
+group. After an hour, only the row has the key of an ended call.
 """
 
 from __future__ import annotations
@@ -23,28 +25,31 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import advised, parse
 
 REMEMBERED_S: Final = 3600.0
-"""The default of `key_ttl_s`, and the longest time that an ended call stays in memory for its key."""
+"""The default of `key_ttl_s`, and the longest time that an ended call stays in memory for its idempotency
+key.
+"""
 MAX_REMEMBERED: Final = 1_000_000
 
 
 class CallKeys:
-    """Each call in here has the holder `KEY`."""
+    """The calls that have idempotency keys. Each of them has the holder `KEY`."""
 
     def __init__(self, holds: Holds) -> None:
         self._holds = holds
         self._calls: dict[tuple[str, str], Call] = {}
-        """By what the function does, and the key."""
+        """The calls by their `identity`: the function and the idempotency key."""
         self.latest: dict[str, Call] = {}
-        """By the key alone."""
+        """The latest call with each idempotency key, whatever its function."""
         self._ended: list[tuple[float, int, Call]] = []
-        """A heap, by the times at which they lose their keys."""
+        """A heap of the ended calls, by the times at which their idempotency keys expire."""
         self._serials = itertools.count()
 
     def holder(self, header: Header) -> Call | None:
-        """Return the call that has a header's key.
+        """Return the call that has a header's idempotency key.
 
-        Raises BadMessageError if that call had other arguments, QueueFullError if there are too many keys,
-        UnknownInputError if the caller has to send the call in another form: see `client/calls/keyed.py`.
+        Raises BadMessageError if that call had other arguments, and QueueFullError if there are too many
+        keys. Raises UnknownInputError if the caller has to send the call in another form: see
+        `client/calls/keyed.py`.
         """
         call = self.holder_of_key(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
@@ -54,18 +59,21 @@ class CallKeys:
         return call
 
     def shared_with(self, header: Header) -> Call | None:
-        """Return the call that has a header's key, unless it is known to have had other arguments."""
+        """Return the call with a header's idempotency key; None if it is known to have other arguments."""
         call = self.holder_of_key(header)
         return None if call is None or _have_other_arguments(call.header, header) else call
 
     def add(self, call: Call, now: float) -> None:
-        """Give a call its key. Another call that has it loses it."""
+        """Give a call its idempotency key. If another call has the key, that call loses it."""
         if (before := self._calls.get(identity(call.header))) is not None:
             self.remove(before, now)
         self._add(call)
 
     def restore(self, call: Call) -> None:
-        """As `add`, but the other call stays in the table: its other holders are not restored yet."""
+        """Give a restored call its idempotency key.
+
+        A call that loses the key stays in the table, because its other holders are not restored yet.
+        """
         if (before := self._calls.get(identity(call.header))) is not None:
             self._remove(before)
             before.remove_holder(Holder.KEY)
@@ -76,7 +84,7 @@ class CallKeys:
         call.add_holder(Holder.KEY)
 
     def holder_of_key(self, header: Header) -> Call | None:
-        """Return the call that has a header's key, whatever its arguments."""
+        """Return the call that has a header's idempotency key, whatever its arguments."""
         call = self._calls.get(identity(header))
         return None if call is None or _is_freed_by_start(call) else call
 
@@ -94,7 +102,7 @@ class CallKeys:
             heapq.heappush(self._ended, (until, next(self._serials), call))
 
     def remove(self, call: Call, now: float) -> None:
-        """Free a call's key, if it has one."""
+        """Free a call's idempotency key, if it has one."""
         if self._calls.get(identity(call.header)) is call:
             self._remove(call)
             self._holds.release([call], Holder.KEY, now)
@@ -105,20 +113,23 @@ class CallKeys:
             del self.latest[call.header.key]
 
     def expire(self, now: float) -> None:
-        """Free the keys whose time is over."""
+        """Free the idempotency keys whose time is over."""
         while self._ended and self._ended[0][0] < now:
             call = heapq.heappop(self._ended)[2]
-            if call.is_over:  # or its lost result is being made again
+            if call.is_over:  # otherwise its lost result is being made again
                 self.remove(call, now)
 
 
 def ttl_s(header: Header) -> float:
-    """Return for how long a call keeps its key after its end."""
+    """Return for how long a call keeps its idempotency key after its end."""
     return header.options.key_ttl_s if header.options.HasField("key_ttl_s") else REMEMBERED_S
 
 
 def _is_freed_by_start(call: Call) -> bool:
-    """A call that its executor returns has not started. It has its key again, unless another one has that."""
+    """Return whether a call with a `key_ttl_s` of 0 has started, and so has lost its idempotency key.
+
+    A call that its executor returns has not started. It has its key again, unless another call has taken it.
+    """
     if ttl_s(call.header):
         return False
     return bool(call.failures) or call.is_over or isinstance(call.state, (Sent, RunsSteps))
@@ -131,7 +142,7 @@ def other_arguments(header: Header) -> BadMessageError:
 
 
 def are_compared_later(holder: Header, new: Header) -> bool:
-    """Return whether futures hide some arguments of two calls with one key."""
+    """Return whether futures hide some arguments of two calls with one idempotency key."""
     return bool(holder.fields.future_places or new.fields.future_places)
 
 
@@ -150,7 +161,7 @@ def _have_other_arguments(holder: Header, new: Header) -> bool:
 
 
 def _compare(holder: Call, new: Header) -> None:
-    """Compare what is known of the arguments of two calls. The new one's client compares the inputs."""
+    """Compare what is known of the arguments of two calls. The client of the new call compares the inputs."""
     if _have_other_arguments(holder.header, new):
         raise other_arguments(new)
     if not are_compared_later(holder.header, new):
@@ -172,7 +183,7 @@ def has_failed_with_input(call: Call) -> bool:
 
 
 def identity(header: Header) -> tuple[str, str]:
-    """Return what a call's function does, and its key."""
+    """Return what identifies a call's function, and the call's idempotency key."""
     name = header.fields.first_name or header.name
     if fingerprint := header.fields.fingerprint:
         return f"{name.partition(GENERATED_MARK)[0]}{GENERATED_MARK}{fingerprint}", header.key

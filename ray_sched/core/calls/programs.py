@@ -1,11 +1,11 @@
-"""Which program made a call, and when has a program died?
+"""Tracks which program made a call, and detects that a program has died.
 
 The id of a call begins with the id of its program. Calls that a function makes have the program's id, too,
 not that of the executor. So `cancel` and the end of a program reach all of them.
 
 A client reports its program to the Ingress with its first call, and again every 10 s while it waits for
-results. At a normal end it says goodbye, and its calls go on. If its connection closes without that, its
-process has died: its calls are cancelled after `GONE_S`, unless it comes back. That includes running ones,
+results. At a normal end it says goodbye, and its calls go on. If its connection closes without a goodbye, its
+process has died: its calls are cancelled after `GONE_S`, unless it comes back. That includes running calls,
 but not detached ones. A program that is only silent keeps its calls, because its computer may sleep.
 """
 
@@ -22,15 +22,20 @@ from ray_sched.wire.sizes import MAX_NAME_BYTES
 
 ID_LENGTH: Final = 16
 DETACHED: Final = "x"
-"""The last character of the id instead of a hexadecimal digit."""
+"""The last character of a program's id in the ids of detached calls. It replaces a hexadecimal digit."""
 
 GONE_S: Final = 30.0
 """Time in which a program can come back after its connection was closed."""
 ROUNDS_S: Final = (0.0, 2.0, 5.0)
-"""After `GONE_S`: when its calls are cancelled. Functions may make further calls until they are stopped."""
+"""The times after `GONE_S` at which a dead program's calls are cancelled.
+
+There are several rounds, because functions may make further calls until they are stopped.
+"""
 TCP_TIMEOUT_S: Final = 600.0
-"""TCP closes a connection if the other side is silent for longer than this, as a computer is that sleeps. So
-this does not mean that the program has died."""
+"""TCP closes a connection whose other side is silent for longer than this, such as a sleeping computer.
+
+So a connection that closes after such a silence does not show that the program has died.
+"""
 MAX_NAMES: Final = 1000
 
 
@@ -45,18 +50,18 @@ def is_program(id: str) -> bool:
 
 
 def detached(id: str) -> str:
-    """Return an id that begins with that of a program, for calls that go on if the program dies.
+    """Return the form of an id for calls that go on if their program dies. `id` begins with a program's id.
 
-    They count as those of another program, which never reports.
+    Such calls count as the calls of another program, which never reports.
     """
     return id[: ID_LENGTH - 1] + DETACHED + id[ID_LENGTH:]
 
 
 class CountsByProgram(dict[str, int]):
-    """Numbers of calls. A program without calls has no entry."""
+    """The number of calls of each program. A program without calls has no entry."""
 
     def add(self, calls: Sequence[Call], sign: int) -> None:
-        """Count calls, or take them off with a `sign` of -1."""
+        """Add calls to the counts, or subtract them if `sign` is -1."""
         if len(calls) == 1:
             self._change(program_of(calls[0].id), sign * calls[0].count)
             return
@@ -78,9 +83,9 @@ class Program(NamedTuple):
 
     id: str
     address: str
-    """Where its client receives results."""
+    """Where the program's client receives results."""
     closed_at: float = 0.0
-    """When its connection was closed, in seconds of the node's monotonic clock; 0: it is open."""
+    """When the connection was closed, in seconds of the node's monotonic clock; 0 while it is open."""
 
 
 class ProgramFile(Protocol):
@@ -94,16 +99,16 @@ class ProgramFile(Protocol):
 class _Known:
     def __init__(self, number: int, program: Program) -> None:
         self.number = number
-        """Of its record in the file."""
+        """The number of the program's record in the file."""
         self.program = program
         self.connection = -1
         self.heard_at = 0.0
         self.rounds = 0
-        """How often its calls were cancelled."""
+        """How often the program's calls were cancelled."""
 
 
 class Programs:
-    """A connection is a number that may be used again after the connection was closed."""
+    """The known programs and their connections. A closed connection's number may be used again."""
 
     def __init__(self, file: ProgramFile, now: float) -> None:
         self._file = file
@@ -113,8 +118,7 @@ class Programs:
         self._connections: dict[int, str] = {}
         """The program of each open connection."""
         self.names: OrderedDict[str, str] = OrderedDict()
-        """What the latest programs call themselves, also after their end, by their ids without the last
-        character."""
+        """The names of the latest programs, also of ended ones, by their ids without the last character."""
 
     def is_running(self, id: str) -> bool:
         """Return whether a program has reported, and has neither ended nor been taken for dead."""
@@ -135,14 +139,14 @@ class Programs:
         self._connections[connection] = id
 
     def said_goodbye(self, id: str) -> None:
-        """The program has ended normally, or has closed its client."""
+        """Forget a program that has ended normally, or has closed its client."""
         known = self._known.pop(id, None)
         if known is not None:
             self._connections.pop(known.connection, None)
             self._file.remove(known.number)
 
     def closed(self, connection: int, now: float) -> None:
-        """A connection was closed, perhaps not that of a program."""
+        """Note that a connection was closed. It may belong to no program."""
         known = self._known.get(self._connections.pop(connection, ""))
         if known is not None and known.connection == connection:
             known.connection = -1
@@ -150,9 +154,11 @@ class Programs:
                 self._save(known, now)
 
     def missing(self, now: float) -> list[Program]:
-        """Return the programs that have not come back to a restarted Ingress in time, once.
+        """Return the programs that have not reconnected to a restarted Ingress in time. This happens only
+        once.
 
-        They sleep, or they died before they could report again. Then their addresses refuse connections.
+        Such a program sleeps, or has died before it could report again. If it has died, its address refuses
+        connections.
         """
         if now < self._check_at:
             return []
@@ -164,7 +170,7 @@ class Programs:
         ]
 
     def refused(self, id: str, now: float) -> None:
-        """A missing program's address refuses connections."""
+        """Take a missing program for dead, because its address refuses connections."""
         known = self._known.get(id)
         if known is not None and known.connection < 0:
             self._save(known, now - GONE_S)

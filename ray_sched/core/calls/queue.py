@@ -1,13 +1,14 @@
-"""Which waiting call is next?
+"""Decides which waiting call is next.
 
 1. The deepest nested calls come first, because functions wait for their results.
 2. Among these, the highest priority comes first. But every eighth call is the oldest one of a lower priority.
-3. Clients take turns, and so do the functions and DAGs of each client. So many calls of one do not hold up
-   others.
+3. Clients take turns, and so do the functions and DAGs of each client. So one with many calls does not hold
+   up the others.
 
 Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
-which only ours take from a queue. If both can go on, the one with the deepest call is next, then the one with
-the oldest (`owner/dispatch`). Calls with large inputs wait in a further queue for the machine that has them.
+which only our executors take from a queue. If both queues can go on, the one with the deepest call is next,
+and at equal depth the one with the oldest call (`owner/dispatch`). Calls with large inputs wait in a further
+queue for the machine that has them.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from ray_sched.core.sorted_items import SortedItems
 
 LOW_PRIORITY_TURN: Final = 8
 MAX_TAKEN_BYTES: Final = 1 << 20
-"""Calls with so many bytes are not joined by a further one."""
+"""`take` adds no further call once the taken calls have this size."""
 MAX_SEARCHED: Final = 16
-"""`first_of` looks at so many of the highest priorities, and at the default one."""
+"""`first_of` looks at this many of the highest priorities, and at the default one."""
 
 Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
 """The calls by client, and by function or DAG. The first entry is next."""
@@ -84,13 +85,13 @@ class _Priorities(dict[int, Turns]):
 class CallQueue:
     """The waiting calls that the same executors can run.
 
-    A call that was removed may stay in its deque, but not as the first or the last one.
+    A call that was removed may stay in its deque, but not as the first or the last entry.
     """
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
         self._calls: dict[int, _Priorities] = {}
-        """By depth."""
+        """The calls by depth."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
         self.count = self._taken = 0
@@ -124,7 +125,7 @@ class CallQueue:
             priorities.on_changed(header.priority)
 
     def add_behind(self, call: Call, others: Sequence[Call]) -> None:
-        """Add calls with the header of a waiting one, directly behind it."""
+        """Add calls directly behind a waiting call that has the same header."""
         calls = self._calls[call.header.depth][call.header.priority][call.turn][call.header.name]
         before = calls.index(call) + 1
         calls.rotate(-before)
@@ -145,7 +146,7 @@ class CallQueue:
         return _first_in(priorities[priorities.oldest_besides(highest)])
 
     def first_of(self, is_wanted: Callable[[Call], bool]) -> Call | None:
-        """Return the first wanted one among the next calls of the clients."""
+        """Return the first call for which `is_wanted` is true, among the next call of each client."""
         if self.deepest < 0:
             return None
         if is_wanted(call := self.first()):
@@ -158,14 +159,19 @@ class CallQueue:
         return None
 
     def drop_entry(self, call: Call) -> None:
-        """Before `take`, so that the call may be added again. This searches its deque."""
+        """Remove a call from its deque, by a search.
+
+        Use this before `take` if the call may be added again.
+        """
         self._calls[call.header.depth][call.header.priority][call.turn][call.header.name].remove(call)
 
     def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
-        """Remove a call, and up to `most` in all with its header if it is the first of its function. Each
-        item of a block counts.
+        """Remove a call, and return it with the next calls of its function that have the same header.
 
-        If it `is_turn`, the other functions and clients come next.
+        Further calls are taken only if `call` is the first of its function, and up to `most` calls in all.
+        Each item of a block counts.
+
+        If `is_turn` is true, the other functions and clients come next.
         """
         header = call.header
         priorities = self._calls[header.depth]
@@ -212,9 +218,9 @@ class FunctionKey(NamedTuple):
     function: str
     kind: str
     is_pinned: bool = False
-    """Whether the calls may run only where the function is pinned."""
+    """True if the calls may run only where the function is pinned."""
     is_batching: bool = False
-    """Whether a DAG says that the function takes batches."""
+    """True if a DAG says that the function takes batches."""
     is_alone: bool = False
     time_limit_ms: int = 0
     consistency: int = 0
@@ -231,7 +237,7 @@ class FunctionQueue(CallQueue):
 
     @property
     def oldest_at(self) -> float:
-        """When its oldest call came. It must not be empty."""
+        """When the oldest call came. The queue must not be empty."""
         if self._oldest_at is None:
             self._oldest_at = min(call.came_at for call in self)
         return self._oldest_at
@@ -269,18 +275,18 @@ class WaitingCalls:
     def __init__(self) -> None:
         self.lanes = _Lanes()
         self.near: dict[tuple[str, str], CallQueue] = {}
-        """By kind and machine."""
+        """The queues of calls with large inputs, by kind and machine."""
         self.by_function: dict[FunctionKey, FunctionQueue] = {}
-        """Only those that have calls."""
+        """The function queues that have calls."""
         self.count = 0
-        """Each item of a block counts."""
+        """The number of waiting calls. Each item of a block counts."""
         self.number: dict[tuple[bool, str, str], int] = {}
-        """The same by `is_dag`, name and kind."""
+        """The number of waiting calls, by `is_dag`, name and kind."""
         self.bytes = 0
-        """Of their arguments."""
+        """The size of the waiting calls' arguments."""
         self.by_program = CountsByProgram()
         self._by_arrival: dict[float, int] = {}
-        """How many of them came at each time."""
+        """How many waiting calls came at each time."""
         self._arrivals = SortedItems[float]()
 
     def __iter__(self) -> Iterator[Call]:
@@ -298,12 +304,15 @@ class WaitingCalls:
         return [*lanes, *self.near.values(), *self.by_function.values()]
 
     def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
-        """Add calls of one client with one header; `first`: before the others of their function."""
+        """Add calls of one client with one header.
+
+        With `first`, they go before the others of their function.
+        """
         queue.add(calls, first)
         self._count(queue, calls, 1)
 
     def on_split(self, parts: Sequence[Call], bytes_before: int) -> None:
-        """Let the parts of a block wait in its place, if it waits. It is the first part itself."""
+        """Queue the new parts of a split block behind it, if it is queued. `parts[0]` is the block itself."""
         if isinstance(queue := parts[0].queue, CallQueue):
             queue.add_behind(parts[0], parts[1:])
             self.bytes += sum([len(part.arguments) for part in parts]) - bytes_before
@@ -316,8 +325,10 @@ class WaitingCalls:
         return calls
 
     def remove(self, call: Call, *, for_good: bool = False) -> None:
-        """Take a call out of its queue, if it is in one. It must not be added again, unless it was next, or
-        is removed `for_good`."""
+        """Take a call out of its queue, if it is in one.
+
+        The call may be added again only if it was next in its queue, or if `for_good` is true.
+        """
         if isinstance(queue := call.queue, CallQueue):
             if for_good:
                 queue.drop_entry(call)

@@ -1,4 +1,4 @@
-"""Converts between the typed record of a call and the journal, which takes only tuples and plain values.
+"""Converts between the typed record of a call and the journal, which takes only tuples and built-in types.
 
 A record is `(event, ids, time, detail, values)`. For a transition, `detail` has the fields of the new state,
 and `values` has a run's number or a result for each call. Journals of released versions have this form, so it
@@ -39,7 +39,7 @@ Record = tuple[str, list[str], float, Any, Any]
 
 ADD, NEEDS, REWRITE, RESTORE = "add", "needs", "rewrite", "restore"
 ITEM, READ, DROP, SPLIT = "item", "read", "drop", "split"
-"""The events of records that are no transitions."""
+"""The events of records that are not transitions."""
 
 _HELD: Final[dict[str, type[State]]] = {
     "pause": Paused,
@@ -73,7 +73,7 @@ def detail_of(state: State) -> tuple[object, ...] | None:
 
 
 def state_after(event: str, detail: Any) -> State:
-    """Return the state in the record of a transition that is no mark."""
+    """Return the state after a recorded transition. The event must not be one of the `MARKS`."""
     return _state_in(TRANSITIONS[event].after.phase, detail)
 
 
@@ -114,7 +114,7 @@ def result_in(value: Any) -> Result:
 
 
 def fields_of(call: Call) -> tuple[object, ...]:
-    """Return a call as one of the values of a RESTORE record. Of its history, this has the latest entry."""
+    """Return a call as one of the values of a RESTORE record. It has only the latest entry of the history."""
     state, latest = call.state, call.latest
     value: object = None
     if isinstance(state, Sent):

@@ -12,7 +12,7 @@ where `blobs.py` says.
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
-The result of a job needs no write if it has at most `IN_ROW_BYTES`. It stays in the job's row, and the
+A job's result needs no write if its size is at most `IN_ROW_BYTES`. It stays in the job's row, and the
 embedded store reads it there (`kvs/store_file.py`).
 """
 
@@ -50,7 +50,7 @@ STORE_AWAY_S: Final = 10.0
 
 
 class Backlog:
-    """Counts the results that are on their way to the store. They have the same limits as the queue."""
+    """Counts the results that are on their way to the store. The queue's limits apply to them, too."""
 
     def __init__(self, limits: SchedulerConfig) -> None:
         self._limits = limits
@@ -92,7 +92,8 @@ class Results:
         self._effects = effects
         self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
         self._rows_keep_results = config.kvs.host == "embedded" and config.kvs.result_ttl_s > 0
-        """An Anna cannot read rows, and no row is kept for ever."""
+        """An Anna cannot read rows. Results that never expire cannot stay in rows, because all rows expire.
+        """
         self.callers = Callers(effects, holds, config.scheduler.max_waiting_bytes, first_stream)
         self.keys = CallKeys(holds)
         self.futures = HeldFutures()
@@ -101,11 +102,11 @@ class Results:
         """Further clients that wait for a call, each with its own name for it. They ask again after a
         restart."""
         self._unwritten: set[Call] = set()
-        """Calls that are answered when their results are stored."""
+        """Calls that will be answered once their results are stored."""
         self._restored: deque[tuple[float, Sequence[Call]]] = deque()
         self._unconfirmed: deque[tuple[float, Sequence[Call]]] = deque()
         self._lingering: deque[tuple[float, Sequence[Call]]] = deque()
-        """All three hold calls until a time."""
+        """These three queues hold calls until a given time."""
 
     def deliver(self, calls: list[Call], now: float) -> None:
         """Deliver the results of calls with one header, which have just ended."""
@@ -120,7 +121,7 @@ class Results:
         self._holds.forget_unheld(calls, now)
 
     def deliver_sink(self, call: Call, result: Result, answer: bytes | None, now: float) -> None:
-        """Deliver the result of a sink while others have none. The caller's future gets `answer`."""
+        """Deliver a sink's result while other sinks have none yet. The caller's future gets `answer`."""
         header = call.header
         if header.to.address:
             self._effects.to_callers.append((header.to.address, (result.answer,)))
@@ -138,7 +139,7 @@ class Results:
             self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now)
 
     def add_blob(self, call: Call, inputs: Sequence[Call], now: float) -> None:
-        """A call has ended with a large result. `deliver` follows."""
+        """Register the large result with which a call has ended. Call `deliver` afterwards."""
         self._blobs.add(call, inputs, now)
         if not call.header.is_stored and not call.is_provisional:
             self._add_future(call, now)
@@ -148,12 +149,12 @@ class Results:
             self.futures.add(call.header.caller, call, now)
 
     def depart(self, caller: str, now: float) -> None:
-        """A client has ended."""
+        """Release the answers and the futures of a client that has ended."""
         self.callers.depart(caller, now)
         self._holds.release(self.futures.depart(caller), Holder.FUTURE, now)
 
     def release_futures(self, release: pb.Release, now: float) -> None:
-        """A client no longer needs large results."""
+        """Release the large results that a client no longer needs."""
         self._holds.release(self.futures.release(release), Holder.FUTURE, now)
 
     def refuse(self, header: Header, error: bytes) -> None:
@@ -161,7 +162,7 @@ class Results:
         self._effects.writes.append(Write(header.to.key, 0, error, False, None, _writer(header)))
 
     def hand_over(self, call: Call, now: float) -> None:
-        """A call has gone to original executors, which store its result. Its callers have to look there."""
+        """Send the callers the store key at which original executors will store a call's result."""
         header = call.header
         if header.to.reply_to or self._watchers:
             answer = answer_forms.will_be_at(header.key_of(call.id))
@@ -171,7 +172,7 @@ class Results:
                 self.callers.answer(to, [name], [answer], now, [call])
 
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
-        """Send a client the result of a call as that of `name`: now, or when it is there. See `Lookup`."""
+        """Send a client a call's result under the id `name`, now or when it is ready. See `Lookup`."""
         is_own = resumes and to[0] == call.header.caller and name == call.id
         if call.count > 1 and not is_own:  # an item of a block, which has ended
             position = blocks.place_of(name)[1] - blocks.place_of(call.id)[1]
@@ -196,8 +197,10 @@ class Results:
         return call in self._watchers
 
     def on_written(self, write: Write, error: str, now: float) -> None:
-        """The store has taken a result, or has refused it for good. Then a job's row has it, if it is
-        small."""
+        """Handle the end of a write: the store has taken the result, or has refused it for good.
+
+        A job's row takes a refused result, if the result is small.
+        """
         call = write.call
         assert call is not None
         if write.early_answer is not None:
@@ -222,7 +225,7 @@ class Results:
         self._answer_watchers(call, now)
 
     def _answer_from_store(self, call: Call, key: str, error: str, now: float) -> None:
-        """Answer a caller that may read its result from the store. The call fails if that has refused it."""
+        """Answer a caller that may read its result from the store. A refused write may fail the call."""
         if error and not _fits_in_row(call):
             lost = Result(failure(f"its result cannot be stored at the key {key!r}: {error}"))
             self._table.transition([call], STORE, now, Ended(pb.Outcome.FAILED, error), results=[lost])
@@ -231,7 +234,7 @@ class Results:
         self._answer_caller(call.header, [call], [answer], now)
 
     def _answer_with_blob(self, call: Call, answer: bytes, now: float) -> None:
-        """Let the caller read a kept result from its machine, if that still has it."""
+        """Let the caller read a kept result from its machine, if the machine still has the blob."""
         if call in self._blobs.of:
             self._add_future(call, now)
         else:
@@ -247,13 +250,14 @@ class Results:
             self._blobs.on_stored(call, now)
             if is_large and not header.is_stored:
                 self._hold(self._lingering, [call], now + LINGER_S)
-        elif header.is_kept:  # an error stays at hand, for the call's row
+        elif header.is_kept:  # an error stays in the table, for the call's row
             self._note_stored(call, Result(self._blobs.lasting_answer(call)), now)
-        elif is_large and not header.is_stored:  # of a long call, whose caller has the blob
+        elif is_large and not header.is_stored:  # the result of a long call, whose caller has the blob
             stored = b"" if error else at_key
             self._note_stored(call, Result(self._blobs.lasting_answer(call), True, 0, stored), now)
         elif not error and header.to.key and call.holders.keys() != {Holder.WRITE}:
-            self._note_stored(call, Result(call.answer), now)  # or a restart would undo later writes there
+            # Without this record, a restart would write again, and undo later writes to that store key.
+            self._note_stored(call, Result(call.answer), now)
 
     def _note_stored(self, call: Call, result: Result, now: float) -> None:
         self._table.transition([call], STORE, now, call.state, results=[result])
@@ -274,7 +278,8 @@ class Results:
 
     def repeat_items(self, now: float) -> None:
         """Send the unread items of streams again after a restart, before any later item or result. Clients
-        ignore those that they have."""
+        ignore those that they already have.
+        """
         for call, items in self._table.unread.items():
             if call.header.reply_to:
                 to = call.header.caller, call.header.reply_to
@@ -319,7 +324,7 @@ class Results:
             self._effects.writes.append(write)
 
     def _keep_key(self, call: Call, now: float) -> bool:
-        """Return whether an ended call has a key that stays with it."""
+        """Return whether an ended call keeps its idempotency key. Free the key if it does not."""
         if not call.header.key:
             return False
         if call.outcome in (pb.Outcome.CANCELLED, pb.Outcome.NOT_RUN):
@@ -353,7 +358,7 @@ class Results:
 
 
 def is_current(write: Write) -> bool:
-    """Return False if the write's call has lost that result, and is made again or has ended anew."""
+    """Return whether a write still has its call's result. A lost result may have been made again since."""
     call = write.call
     return call is not None and call.has_ended and write.content == (call.result.stored or call.answer)
 
@@ -371,7 +376,7 @@ def _is_sent_whole(result: Result) -> bool:
 
 
 def _stays_in_row(call: Call) -> bool:
-    """Return whether a job has succeeded with a small, plain value, for which its caller has named no key."""
+    """Return whether a job's result can stay in its row: small, no lattice, and with no chosen store key."""
     header, result = call.header, call.result
     if not (header.is_job and Holder.ROW in call.holders and call.has_succeeded):
         return False

@@ -1,16 +1,18 @@
 """The Ingress's session with each of our executors: which calls it has, and whether it is still there.
 
-A session outlives the executor's process, whose successor reports from a file what became of each run, and it
-outlives the Ingress. Each run has a number that is never used again, so a late outcome matches no call.
+A session outlives the Ingress. It also outlives the executor's process: the next process, its *successor*,
+reports from a file what became of each run. Each run has a number that is never used again, so a late outcome
+matches no call.
 
-An executor is gone, and all its calls with it, when
-- Ray reports its death, and no successor reports within `SUCCESSOR_S`, unless it restarts on this machine,
-  or short calls were sent ahead to it, which would all fail for the one that has started,
-- it gives no sign of life for `scheduler.executor_timeout_s`, or
-- another session begins at its address.
+An executor is gone, and all its calls with it, in these cases:
+- Ray reports its death, and no successor reports within `SUCCESSOR_S`. The successor has until the time-out
+  if it restarts on this machine. It also has that time if short calls were sent ahead, because otherwise they
+  would all fail with the one call that has started.
+- It gives no sign of life for `scheduler.executor_timeout_s`.
+- Another session begins at its address.
 
 A function may keep Python from sending statuses. So the greeting of a new connection, which ZeroMQ sends
-without Python, is a sign of life, too: for `scheduler.silent_call_timeout_s` at most.
+without Python, is a sign of life, too. That holds for `scheduler.silent_call_timeout_s` at most.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ SUCCESSOR_S: Final = 4.0
 PROBE_S: Final = 1.0
 """Time between two probes of a silent executor."""
 NUMBERS_PER_S: Final = 10_000_000
-"""Numbers begin at the Unix time in these units, and so above all that an earlier session or Ingress used."""
+"""Run numbers begin at the Unix time in these units, so they exceed those of earlier sessions."""
 MAX_NUMBER: Final = 2**63
-"""No Ingress has used such a number. Counting on from it might overflow."""
+"""No Ingress has used a run number this high. Counting on from it might overflow."""
 ENDED: Final = "the executor ended while it ran this call"
 SILENT: Final = "the executor that had this call does not answer any more; the call may have run"
 
@@ -46,13 +48,13 @@ class ExecutorSession:
         self.address = address
         self.id = id
         self.calls: dict[int, Call] = {}
-        """Its calls, by the numbers of their runs. A block is here by that of its first item."""
+        """The executor's calls, by the numbers of their runs. A block has the number of its first item."""
         self.cancelled: dict[int, pb.Cancellation.Scope] = {}
-        """The runs among them that have to stop."""
+        """The runs in `calls` that have to stop."""
         self.sent = sent
         """The number of the latest run."""
         self.received = 0
-        """The same, of those that the executor has received."""
+        """The number of the latest run that the executor has received."""
         self.reports = Incoming()
         self.confirmed = 0
         self.lingering: list[Call] = []
@@ -60,12 +62,12 @@ class ExecutorSession:
         self.origin, self.is_departing = "", False
         self.reads_stored_arguments = True
         self.pid = self.oldest_report = 0
-        """As in its latest status."""
+        """Both are copied from the executor's latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
         self.dead_pid = 0
         """The latest process whose end Ray has reported. Its statuses may come later."""
         self.gone_at = math.inf
-        """Set while a successor is awaited."""
+        """When the executor counts as gone. It is finite only while a successor is awaited."""
 
 
 class SessionNews(NamedTuple):
@@ -73,13 +75,13 @@ class SessionNews(NamedTuple):
 
     session: ExecutorSession
     replaced: ExecutorSession | None
-    """An earlier one at the same address."""
+    """An earlier session at the same address."""
     ignored: list[Call]
     """Calls that have left `session`, because its executor ignores their runs."""
 
 
 class Sessions:
-    """`unix_offset_s` is the Unix time minus the monotonic time."""
+    """The sessions with all our executors. `unix_offset_s` is the Unix time minus the monotonic time."""
 
     def __init__(self, config: Config, effects: Effects, unix_offset_s: float) -> None:
         self.by_address: dict[Address, ExecutorSession] = {}
@@ -102,8 +104,10 @@ class Sessions:
         return session is not None and session.calls.pop(call.run, None) is not None
 
     def is_outdated(self, address: Address, status: internal.ThreadStatus) -> bool:
-        """Return whether a status comes late from a process that has a successor. Its reports have lower
-        numbers."""
+        """Return whether a status is a late one from a process that has a successor.
+
+        The reports of such a process have lower numbers than those of its successor.
+        """
         session = self.by_address.get(address)
         return session is not None and status.oldest_report < session.oldest_report
 
@@ -118,7 +122,7 @@ class Sessions:
         return SessionNews(session, replaced, ignored)
 
     def _follow_numbers(self, session: ExecutorSession, status: internal.ThreadStatus) -> list[Call]:
-        """Take in a new process, and an executor whose numbers are ahead. Return the ignored calls."""
+        """Handle a new process, or run numbers that are ahead of ours. Return the calls that were ignored."""
         is_new_process = session.pid != status.pid
         is_behind = session.sent < status.last_run < MAX_NUMBER  # the clock was set back
         ignored = []
@@ -128,7 +132,7 @@ class Sessions:
             session.pid = status.pid
             if status.pid != session.dead_pid:
                 session.gone_at = math.inf
-        elif is_behind:  # since a late message from before the step, the executor has ignored all runs
+        elif is_behind:  # a late message from before the clock's step has made the executor ignore all runs
             ignored, session.calls = [*session.calls.values()], {}
         if is_new_process or is_behind:
             self.send_heartbeat(session)
@@ -139,8 +143,10 @@ class Sessions:
             session.alive_at = now
 
     def on_died(self, address: Address, pid: int, now: float, *, is_patient: bool = False) -> None:
-        """Ray reports the end of a process; `pid` is 0 if it is not known which. If `is_patient`, the
-        successor has until the time-out."""
+        """Note that Ray has reported the end of a process. `pid` is 0 if the process is not known.
+
+        If `is_patient` is true, the successor has until the time-out to report.
+        """
         if (session := self.by_address.get(address)) is None:
             return
         # If the known process is dead already, this is a successor that has not reported.
@@ -188,7 +194,7 @@ class Sessions:
     def send(
         self, session: ExecutorSession, calls: Sequence[Call], constant: bytes, run: pb.Run
     ) -> list[int]:
-        """Send a `Run` with these calls, and return their numbers. `constant` has its other fields."""
+        """Send a `Run` with these calls, and return their numbers. `constant` has the run's other fields."""
         run.session, run.first, numbers = session.id, session.sent + 1, []
         for call in calls:
             numbers.append(number := session.sent + 1)

@@ -37,13 +37,13 @@ class Sent:
 
     @property
     def executors(self) -> tuple[Address]:
-        """As in `HandedOver`."""
+        """The executor as a tuple, like `HandedOver.executors`."""
         return (self.executor,)
 
 
 @dataclass(slots=True)
 class HandedOver:
-    """The call is with original executors, which do not report its end. There is one for each function."""
+    """The call is with original executors, one for each function. They do not report its end."""
 
     phase: ClassVar[str] = SENT
     executors: tuple[Address, ...]
@@ -63,7 +63,7 @@ class Paused(Held):
 
     until: float
     error: str | None = None
-    """Of the attempt that has just failed."""
+    """The error of the attempt that has just failed."""
 
 
 @dataclass(slots=True)
@@ -136,8 +136,9 @@ TRANSITIONS: Final = {
     CANCEL: Move((Sent,), Sent),  # it stays there until its executor has stopped it
     STREAM: Move((Sent,), Sent),  # its caller has got an item
     GIVE_UP: Move((HandedOver,), HandedOver),  # an error is stored, unless there is a result
-    END: Move((Queued, Held, Sent, HandedOver, Ended), Ended),  # again if its result is lost
-    STORE: Move((Ended,), Ended),  # the store has the result; with a key, or of a job, only the store
+    END: Move((Queued, Held, Sent, HandedOver, Ended), Ended),  # a call ends again if its result is lost
+    # The store has the result. For a job, or a call with an idempotency key, only the store has it.
+    STORE: Move((Ended,), Ended),
     REMAKE: Move((Ended,), NeedsInputs),  # its large result is lost; this counts as a failed attempt
     FORGET: Move((Ended, HandedOver), Forgotten),
     SHELVE: Move((Paused,), Forgotten),  # a job that is not nearly due: its row is enough

@@ -1,10 +1,10 @@
 """Runs a DAG with branches: each function is a call of its own, a *step*, made when its inputs are there.
 
 The DAG's call is held meanwhile, and ends when all sinks have their results, or with the first error. Its
-caller gets the result of the first sink without waiting for the others. The key of its result gets each one,
-so the last one stays.
+caller gets the result of the first sink without waiting for the others. Each sink's result is written to the
+call's store key, so the last one stays.
 
-A MULTIEXEC function has a step for one input after the other, until its result is valid.
+A MULTIEXEC function gets one step for each input in turn, until a step has a valid result.
 
 The steps in the table are the whole state, so a restarted Ingress goes on from them. A step has no arguments
 of its own there: it gets those of its function and the results of the steps before it when it is sent.
@@ -27,7 +27,7 @@ from ray_sched.wire.codec import parse
 
 ALL_INPUTS: Final = -1
 STAY_BYTES: Final = 1 << 16
-"""A result for the next functions stays on its machine from this size on."""
+"""A result for the next functions stays on its machine if it has at least this size."""
 MAX_HEADERS: Final = 10_000
 
 
@@ -35,10 +35,10 @@ class StepPosition(NamedTuple):
     """The parts of a step's id."""
 
     run: str
-    """`DagRun.name`"""
+    """The `DagRun.name` of the step's attempt."""
     function: int
     source: int
-    """The function whose result it gets, or `ALL_INPUTS`."""
+    """The function whose result the step gets, or `ALL_INPUTS`."""
 
 
 def position_of(step: Call) -> StepPosition:
@@ -47,12 +47,12 @@ def position_of(step: Call) -> StepPosition:
 
 
 def has_blob_for_next(step: Call) -> bool:
-    """Return whether a step owns a large result. That of a sink belongs to the DAG call."""
+    """Return whether a step owns a large result. The result of a sink belongs to the DAG call."""
     return step.header.fields.step.has_next and answer_forms.is_blob(step.answer)
 
 
 class DagRun:
-    """One attempt at a DAG call. `serial` tells it from the others."""
+    """One attempt at a DAG call. `serial` distinguishes it from the other attempts."""
 
     def __init__(self, call: Call, plan: Plan, serial: int) -> None:
         self.call = call
@@ -60,9 +60,9 @@ class DagRun:
         self.name = f"{call.id}/{serial}"
         self.steps: dict[str, Call] = {}
         self.open = 0
-        """Steps that have not ended."""
+        """The number of steps that have not ended."""
         self.has_failed = False
-        """Then no further steps begin. After a result they do: a slow branch may outlast it."""
+        """True after a failure: no further steps begin. After a result, steps of slower branches still do."""
         self.is_answered = False
         """True if the caller was sent the first result while other sinks had none."""
         self._results: dict[int, Call] = {}
@@ -95,7 +95,7 @@ class DagRun:
 
     @property
     def needs_files(self) -> bool:
-        """True if a function that may still run has arguments in files. The caller frees them at the answer.
+        """True if a function that may still run has arguments in files. The caller frees them when answered.
 
         A retry runs all functions again.
         """
@@ -105,7 +105,7 @@ class DagRun:
         return any(value.shared and not value.blob.key for arguments in given for value in arguments.values)
 
     def ready(self, after: Call | None) -> Iterator[tuple[str, int]]:
-        """Yield the ids and positions of the steps that can begin: after this step, or at first."""
+        """Yield the ids and positions of the steps that can begin after the step `after`, or at the start."""
         plan = self.plan
         if after is None:
             candidates = [position for position, _ in plan.sources]
@@ -163,7 +163,7 @@ class DagRun:
         return (*large, *self.call.inputs) if is_given else tuple(large)
 
     def arguments_of(self, step: Call) -> bytes:
-        """Return a step's `Arguments`. Serialized messages that follow each other are read as one."""
+        """Return a step's `Arguments`. Protobuf reads concatenated messages as one."""
         name = self.plan.names[position_of(step).function]
         own = self._given[name].SerializeToString() + self._inputs if name in self._given else b""
         return b"".join([own, *map(_as_arguments, self._before(step))])

@@ -54,11 +54,11 @@ class HeldCalls:
     def __init__(self) -> None:
         self.calls: dict[Call, None] = {}
         self.retrying: dict[Call, Paused] = {}
-        """Those that wait for their next attempt."""
+        """The calls that wait for their next attempt."""
         self.by_program = CountsByProgram()
 
     def update(self, call: Call) -> None:
-        """Follow a call to its present state."""
+        """Update the index for a call's present state."""
         state = call.state
         if not isinstance(state, Held) or isinstance(state, RunsSteps):
             self.discard(call)
@@ -107,7 +107,10 @@ class BlockIndex(dict[str, dict[int, Call]]):
 
 
 class CallTable:
-    """`on_ruled` gets each call with a lock or a limit after its transitions, and must make none itself."""
+    """All calls, with their indexes.
+
+    `on_ruled` is called after each transition of a call with a lock or a limit. It must make no transition.
+    """
 
     def __init__(
         self,
@@ -117,25 +120,27 @@ class CallTable:
         has_ledger: bool = False,
     ) -> None:
         self.calls: dict[str, Call] = {}
-        """By id, the oldest first."""
+        """The calls by id, the oldest first."""
         self.held = HeldCalls()
         self.blocks = BlockIndex()
         self.records: list[Record] = []
-        """What the journal does not have yet. It has to be written before any effect of these changes."""
+        """The records that the journal lacks. They must be written before any effect of their changes."""
         self.forgotten: deque[Call] = deque(maxlen=remembered)
         """The latest calls that have left the table, or were refused, without arguments and results."""
         self.unread: dict[Call, dict[int, bytes]] = {}
-        """The items of each stream that its caller may lack: serialized `Progress` messages, by number. Their
-        executor does not keep them."""
+        """The items of each stream that its caller may lack: serialized `Progress` messages, by number.
+
+        The executor does not keep them.
+        """
         self.changed: dict[Call, None] = {}
-        """For the ledger, which empties it: the calls with `is_kept` that were added or have changed."""
+        """The calls with `is_kept` that were added or have changed. The ledger empties this."""
         self.with_files: dict[Call, None] = {}
-        """For `GivenValues`, which empties it: the calls with large arguments that have got or lost them."""
+        """The calls that have got or lost large arguments. `GivenValues` empties this."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
         self.tallies = Tallies()
-        """For the ledger, which takes them."""
+        """Counts of calls for the history. The ledger takes them."""
         self._on_ruled = on_ruled
         self._has_ledger = has_ledger
 
@@ -160,7 +165,7 @@ class CallTable:
         self.blocks.add(calls)
 
     def split(self, call: Call, sizes: list[int], now: float) -> list[Call]:
-        """Split an open block into parts with so many items, and return them. It is the first part itself."""
+        """Split an open block into parts of the given sizes, and return them. The block becomes the first."""
         items, (root, first) = blocks.items_in(call.arguments), blocks.place_of(call.id)
         parts, start = [call], sizes[0]
         for size in sizes[1:]:
@@ -182,7 +187,7 @@ class CallTable:
     def load_ended(
         self, call: Call, failures: int, state: Ended, result: Result, ended_at: float, now: float
     ) -> None:
-        """As `load_paused`, for a call that has ended, and whose result needs no further write."""
+        """Add an ended call that has only been a row so far. Its result needs no further write."""
         call.failures, call.state, call.result = failures, state, result
         call.latest = Transition(STORE, now, state, Transition(END, ended_at, state, None))
         self._load(call)
@@ -316,7 +321,10 @@ class CallTable:
         return self._states_of([*self.calls.values()])
 
     def snapshot_of(self, ids: Sequence[str]) -> Iterator[Record]:
-        """Yield records that take the place of all earlier ones of some calls, which may have left."""
+        """Yield records that replace all earlier records of these calls.
+
+        Some calls may have left the table.
+        """
         if gone := [id for id in ids if id not in self.calls]:
             yield DROP, gone, 0.0, None, None
         yield from self._states_of([self.calls[id] for id in ids if id in self.calls])
@@ -331,7 +339,7 @@ class CallTable:
             yield from ((ITEM, [call.id], 0.0, *item) for item in self.unread[call].items())
 
     def restore(self, earlier: Iterable[Record]) -> None:
-        """Repeat the records of an earlier process."""
+        """Replay the records of an earlier process."""
         for record in earlier:
             if record[0] in TRANSITIONS:
                 self._repeat_transition(record)

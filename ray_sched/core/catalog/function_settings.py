@@ -1,7 +1,7 @@
 """The settings with which a function is registered: its batches, and the replicas that its `setup` has.
 
-The Scheduler stores those of functions with a public name. A private function has them in its name, which
-each call and each pin carries. So they need no registry, and outlast every restart.
+The Scheduler stores the settings of functions with a public name. A private function has them in its name,
+which each call and each pin carries. So they need no registry, and outlast every restart.
 
 The traits of a public function follow from its stored signature, which only our client sends.
 """
@@ -17,27 +17,27 @@ from typing import Final, NamedTuple
 from ray_sched.errors import BadMessageError
 
 SETTINGS: Final = "ray_sched/function_settings"
-"""The key of a JSON object with the settings of each public function that has any."""
+"""The store key of a JSON object with the settings of each public function that has any."""
 MAX_BATCH_SIZE: Final = 10_000
 MAX_BATCH_WAIT_S: Final = 3600
 MAX_REPLICAS: Final = 1000
 
 _MARK: Final = "~"
-"""`GENERATED_MARK` of `registry.py`, which needs this module through the table of executors."""
+"""A copy of `registry.GENERATED_MARK`. Importing it would make a cycle, through the table of executors."""
 _VERSION: Final = f"{_MARK}v"
 _PRIVATE: Final = re.compile(r"b(\d{1,5})w(\d{1,10})r(\d{1,4})p(\w+)", re.ASCII)
 
 
 class FunctionSettings(NamedTuple):
     batch_size: int = 0
-    """0 if the function takes no batches."""
+    """The most calls in a batch; 0 if the function takes no batches."""
     batch_wait_s: float = 0.0
     replicas: int = 0
-    """0 if it has no `setup`."""
+    """The number of replicas; 0 if the function has no `setup`."""
     version: int = 0
     """For a public function with `setup`: when its present code was registered, in Unix microseconds."""
     digest: str = ""
-    """The hash of that code."""
+    """The hash of the function's present code."""
     program: str = ""
     """The id of the program to which a private function belongs."""
 
@@ -46,12 +46,12 @@ NO_SETTINGS: Final = FunctionSettings()
 
 
 class Traits(NamedTuple):
-    """What decides on which executors a function gives the right answers."""
+    """The properties of a function that decide on which executors it gives the right answers."""
 
     is_ours: bool
-    """Our client has registered it, so it may use what original executors lack."""
+    """True if our client has registered the function, so it may use what original executors lack."""
     keeps_state: bool
-    """A call may see what earlier calls on its executor have changed."""
+    """True if a call may see what earlier calls on its executor have changed."""
 
 
 OUR_FUNCTION: Final = Traits(is_ours=True, keeps_state=False)
@@ -61,7 +61,7 @@ NO_TRAITS: Final = Traits(is_ours=False, keeps_state=False)
 
 
 def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
-    """Return the traits of a function. `known` has those of the public ones."""
+    """Return the traits of a function. `known` has the traits of the public functions."""
     return known.get(function) or (OUR_FUNCTION if _MARK in function else NO_TRAITS)
 
 
@@ -94,13 +94,15 @@ def settings_in(name: str) -> FunctionSettings:
 
 
 def pin_name(function: str, settings: FunctionSettings) -> str:
-    """Return the name under which a function with `setup` is pinned. Each version has its own, so that the
-    old one can serve while the new one loads."""
+    """Return the name under which a function with `setup` is pinned.
+
+    Each version has its own name, so that the old version can serve while the new one loads.
+    """
     return f"{function}{_VERSION}{settings.version}" if settings.version else function
 
 
 def function_of_pin(pin: str) -> str:
-    """Return the function that `pin_name` was given; "" for the pin of a DAG's function."""
+    """Return the function's name in a `pin_name`; "" for the pin of a DAG's function."""
     function, mark, version = pin.rpartition(_VERSION)
     if mark and version.isdigit():
         return function

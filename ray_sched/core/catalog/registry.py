@@ -21,7 +21,7 @@ from ray_sched.wire import shared_pb2
 from ray_sched.wire.codec import parse
 
 FUNCTIONS: Final = "funcs/"
-"""The beginning of the keys at which functions are stored."""
+"""The prefix of the store keys of functions."""
 EXPIRES_S: Final = 86_400
 """Unused functions and DAGs expire after this time, if their names were generated."""
 GENERATED_MARK: Final = "~"
@@ -33,7 +33,9 @@ LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
 
 
 KINDS: Final = "ray_sched/kinds"
-"""The key of a `StringSet` with "KIND NAME" for each function that was registered with a kind of executor."""
+"""The store key of a `StringSet` with "KIND NAME" for each function that was registered with a kind of
+executor.
+"""
 
 
 def kinds_in(stored: bytes | None) -> dict[str, str]:
@@ -84,7 +86,7 @@ class Registry:
             )
 
     def add_function(self, name: str) -> None:
-        """Remember a function, unless the limit is reached. Others are looked up in the store when needed."""
+        """Remember a function, unless the limit is reached. The rest are looked up in the store."""
         if len(self._functions) < self._limits.functions:
             self._functions.add(name)
 
@@ -108,8 +110,10 @@ class Registry:
     def begin_create(
         self, dag: cb.Dag, is_registered: Callable[[str], bool] | None = None, *, replace: bool = False
     ) -> bool:
-        """Reserve the name of a new DAG until `commit` or `abort`. With `replace`, a DAG of that name may
-        exist, and continues to until `commit`. Return whether it does."""
+        """Reserve the name of a new DAG until `commit` or `abort`. Return whether a DAG of that name exists.
+
+        Such a DAG may exist only with `replace`. It then stays until `commit`.
+        """
         exists = dag.name in self._dags
         if (exists and not replace) or dag.name in self._creating:
             raise DagExistsError(f"DAG {dag.name!r} exists already: delete it first, or choose another name")
@@ -124,7 +128,7 @@ class Registry:
         return exists
 
     def commit(self, dag: cb.Dag, replicas: int | None = None) -> None:
-        """Add the DAG: with a number of replicas as an own one, otherwise as a learned one."""
+        """Add a DAG: as an own DAG if `replicas` is given, otherwise as a learned DAG."""
         self._creating.discard(dag.name)
         self._dags[dag.name] = dag
         if replicas is not None:

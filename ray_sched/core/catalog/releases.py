@@ -5,7 +5,8 @@
 
 1. An app has at most one release that starts, and one that serves. A later deployment fails an earlier one
    that still starts.
-2. The table is one value in the store. So a switch is one write, and a kill leaves either release serving.
+2. The table is one value in the store. So a switch is one write. After a kill, either the old or the new
+   release serves.
 3. A rollback is a new release with the files and settings of an earlier one.
 4. A function belongs to one app.
 """
@@ -25,15 +26,18 @@ from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, Deploye
 from ray_sched.wire.codec import parse
 
 FILES: Final = "ray_sched/releases/files/"
-"""The beginning of the keys of source files."""
+"""The prefix of the store keys of source files."""
 UPLOADS: Final = "ray_sched/releases/upload/"
-"""The same for those that a client has written for a request. They expire."""
+"""The prefix of the store keys of source files that a client has uploaded for a request. They expire."""
 REMOVED: Final = "ray_sched/removed/"
-"""The same for those that mark removed functions: when one has left its app, in Unix seconds, or else 0."""
+"""The prefix of the store keys that mark removed functions.
+
+The value is the Unix time in seconds at which the function left its app, or else 0.
+"""
 DEPLOYED: Final = "ray_sched/deployed/"
-"""The beginning of the keys that mark deployed functions, before a function's name."""
+"""The prefix of the store keys that mark deployed functions. The function's name follows."""
 KEPT: Final = 5
-"""Retired releases that an app keeps, and also failed ones."""
+"""How many retired releases an app keeps. It keeps as many failed ones."""
 
 STARTING: Final = AppRelease.STARTING
 SERVING: Final = AppRelease.SERVING
@@ -64,7 +68,7 @@ class ReleaseLoad(NamedTuple):
 
 
 def table_key(store: str, group: str) -> str:
-    """Return the key of a group's releases. `store` is the setting `kvs.host`."""
+    """Return the store key of a group's releases. `store` is the setting `kvs.host`."""
     return "ray_sched/apps" if store == "embedded" else f"ray_sched/apps/{group}"
 
 
@@ -110,11 +114,11 @@ def _is_dotted(name: str) -> bool:
 
 
 class ReleaseTable:
-    """Raises BadMessageError if `stored` is no table."""
+    """The releases of all apps. Raises BadMessageError if `stored` is not a serialized table."""
 
     def __init__(self, stored: bytes | None = None) -> None:
         self.all: list[AppRelease] = [*parse(AppReleases, stored or b"").releases]
-        """The oldest first."""
+        """All releases, the oldest first."""
 
     def serialized(self) -> bytes:
         return AppReleases(releases=self.all).SerializeToString(deterministic=True)
@@ -184,7 +188,7 @@ class ReleaseTable:
     # --- what executors report ---
 
     def switch(self, release: AppRelease, functions: Collection[DeployedFunction]) -> None:
-        """Let a release that is ready serve. It fails instead if another app has one of its functions."""
+        """Make a ready release the serving one. It fails instead if another app has one of its functions."""
         names = {function.name for function in functions}
         for other, function in self.functions(SERVING):
             if other.app != release.app and function.name in names:
@@ -204,7 +208,7 @@ class ReleaseTable:
         release.ClearField("functions")
 
     def forget_old(self) -> set[str]:
-        """Remove the releases that are not kept. Return the keys of the files that no release needs now."""
+        """Remove the releases that are not kept. Return the store keys of the files that are now unused."""
         before = {each.files for each in self.all}
         self.all = [each for each in self.all if self._is_kept(each)]
         return before - {each.files for each in self.all}

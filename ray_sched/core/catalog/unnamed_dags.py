@@ -1,8 +1,8 @@
-"""How long do DAGs with generated names, and their pins, last?
+"""Decides how long DAGs with generated names, and their pins, last.
 
-Such a DAG belongs to the programs that have registered it. Jobs and functions may call it after these have
-ended, so it exists until nobody has registered it for `EXPIRES_S`. But its pins may each take a whole
-executor, and our executors run it without them. So they end with its last program.
+Such a DAG belongs to the programs that have registered it. Jobs and functions may call it after these
+programs have ended, so it exists until nobody has registered it for `EXPIRES_S`. But its pins may each take a
+whole executor, and our executors run it without them. So the pins end with the DAG's last program.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ UNKNOWN_PROGRAM_S: Final = 3600.0
 
 
 class UnnamedDags:
-    """Methods ignore the names of other DAGs. Times are seconds of the monotonic clock."""
+    """Tracks who uses the DAGs with generated names.
+
+    The methods ignore the names of other DAGs. Times are seconds of the monotonic clock.
+    """
 
     def __init__(self) -> None:
         self._used_at: dict[str, float] = {}
@@ -25,7 +28,7 @@ class UnnamedDags:
         self._unknown_until: dict[str, float] = {}
 
     def on_registered(self, dag: str, program: str, now: float) -> None:
-        """`program` is "" if it is not known."""
+        """Note that a program has registered a DAG. `program` is "" if it is not known."""
         if not is_private(dag):
             return
         self._used_at[dag] = now
@@ -36,7 +39,7 @@ class UnnamedDags:
             self._unknown_until[dag] = now + UNKNOWN_PROGRAM_S
 
     def keep(self, dags: Iterable[str], now: float) -> None:
-        """Begin the time to live of DAGs anew."""
+        """Restart the time to live of these DAGs."""
         self._used_at.update({dag: now for dag in dags if dag in self._used_at})
 
     def forget(self, dag: str) -> None:

@@ -27,7 +27,7 @@ class Update:
     dags: dict[str, bytes | None] = field(default_factory=dict)
     """Serialized `Dag`s by name; None for a deleted one."""
     functions: dict[str, int] = field(default_factory=dict)
-    """In a snapshot: when functions were last registered, in microseconds of Unix time."""
+    """Only in a snapshot: when each function was last registered, in Unix microseconds."""
     pins: tuple[Pin, ...] = ()
     """The functions of a new DAG, whose executors may not have reported them yet."""
     kinds: dict[str, str] = field(default_factory=dict)
@@ -35,7 +35,7 @@ class Update:
     settings: dict[str, FunctionSettings] = field(default_factory=dict)
     """All public functions with batches or `setup`."""
     traits: dict[str, Traits] = field(default_factory=dict)
-    """By function."""
+    """The traits by function."""
     options: dict[str, bytes] = field(default_factory=dict)
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
 
@@ -48,11 +48,11 @@ class Publisher:
         self._functions: dict[str, int] = {}
         self._changes: dict[str, bytes | None] = {}
         self.kinds: dict[str, str] = {}
-        """As `Update.kinds`. It is replaced, and never changed."""
+        """The value for `Update.kinds`. The dict is replaced, and never changed in place."""
         self.settings: dict[str, FunctionSettings] = {}
-        """The same for `Update.settings`."""
+        """The value for `Update.settings`. The dict is replaced, and never changed in place."""
         self.options: dict[str, bytes] = {}
-        """The same for `Update.options`."""
+        """The value for `Update.options`. The dict is replaced, and never changed in place."""
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}
@@ -91,7 +91,7 @@ class Publisher:
         )
 
     def snapshot(self) -> Update:
-        """Return everything. The next update continues from it."""
+        """Return an update with the whole state. The next update continues from it."""
         dags, functions = dict[str, bytes | None](self._dags), {**self._functions}
         traits = {**self.traits}
         return Update(
@@ -123,7 +123,7 @@ class Subscriber:
         self._number = -1
 
     def take(self, update: Update) -> UpdateOutcome:
-        """Return whether to apply the update. `APPLIED` is expected to be followed."""
+        """Return whether to apply the update. After `APPLIED`, the caller must apply it."""
         if update.is_snapshot:
             if update.epoch == self._epoch and update.number < self._number:
                 return UpdateOutcome.OLD

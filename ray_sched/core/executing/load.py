@@ -19,10 +19,10 @@ CHANGE: Final = 1.5
 KEPT: Final = 0.8
 """The weight that a usual run time keeps after one further run."""
 OVERHEAD_US: Final = 1.0
-"""Is added to each run time, so that none is 0."""
+"""An amount that is added to each run time, so that none is 0."""
 FUNCTIONS: Final = 10_000
 FOR_READER: Final = -1
-"""The depth with which a generator waits that has paused for long. Every call is deeper."""
+"""The entry in `waits` for a generator that has long waited for its reader. Every call is deeper."""
 
 
 class Utilization:
@@ -57,13 +57,13 @@ class ExecutorLoad:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.async_depth = 0
-        """Less deep calls have no room because of async calls."""
+        """Calls below this depth have no room, because async calls are running."""
         self.is_late = False
-        """Whether a function takes much longer than usual."""
+        """True if a function takes much longer than usual."""
         self.loading = ""
         """The pin whose `setup` runs."""
         self.setup_us: dict[str, int] = {}
-        """How long each pin with a `setup` took to load. It is replaced, and never changed."""
+        """How long each pin with a `setup` took to load. The dict is replaced, and never changed."""
         self.failed_setups: frozenset[str] = frozenset()
         """The pins whose `setup` has raised an error."""
         self._usual_us: dict[str, float] = {}
@@ -73,7 +73,7 @@ class ExecutorLoad:
         self._unreported_s = 0.0
         self.due_at: float | None = None
         self.is_due = False
-        """Whether a run has made a report due."""
+        """True if a run has made a report due."""
         self._has_run = False
         self._repeats: tuple[float, ...] = ()
 
@@ -88,10 +88,11 @@ class ExecutorLoad:
     def late_after_s(self, function: str, calls: int = 1) -> float:
         """Return the run time after which the calls behind a function go back to their Ingress."""
         usual_s = self.usual_s(function)
-        return LATE_S + (calls * usual_s if usual_s < LONG_US / 1e6 else 0.0)  # a new or long one has none
+        # a new or long function gets no extra time
+        return LATE_S + (calls * usual_s if usual_s < LONG_US / 1e6 else 0.0)
 
     def ran(self, function: str, seconds: float, now: float, calls: int = 1) -> None:
-        """Count so many runs of a function, which have taken this time together."""
+        """Count `calls` runs of a function, which have taken `seconds` together."""
         self._has_run = True
         self._unreported_s += seconds
         run_us = 1e6 * seconds / calls + OVERHEAD_US

@@ -1,8 +1,9 @@
-"""An executor's side of its sessions: which runs it has from each Ingress, and reporting what became of them.
+"""An executor's side of its sessions: the runs that it has from each Ingress, and their outcomes.
 
 Each run gets one outcome. It is kept until the Ingress has confirmed it (see `calls/numbering.py`), and saved
 in a journal, together with the start of each run. So if the process dies, the next one reports the results
-that were not confirmed, an error for what had started, and that nothing else has.
+that were not confirmed, and an error for each run that had started. It also reports that no other run has
+started.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from ray_sched.wire.codec import delimited
 MAX_SAVED_BYTES: Final = 1 << 20
 """A larger outcome is sent at once, and is not saved: copying it would take longer than sending it."""
 QUIET_S: Final = 1.0
-"""After this time without a report, an unconfirmed one may be lost."""
+"""After this time without a report, an empty one is sent, so that the Ingress notices a lost one."""
 REPORTS_AHEAD: Final = 1_000_000
-"""A process numbers its reports at least so far above the last number that its predecessor has saved."""
+"""A process numbers its reports at least this far above the last number that its predecessor has saved."""
 LAST_NUMBER: Final = 2**64 - 1
 
 SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
@@ -33,7 +34,7 @@ Record = tuple[Any, ...]
 
 
 class Scheduler:
-    """The session with one scheduler. An original one never sends a run."""
+    """The session with one scheduler. An original scheduler never sends a run."""
 
     def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
         self.address = address
@@ -42,21 +43,21 @@ class Scheduler:
         self.received_at = self.heard_at = self.sent_at = now
         self.open: dict[int, RunRequest] = {}
         self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
-        """Each with the runs whose outcomes it has."""
+        """The unconfirmed reports, each with the runs whose outcomes it has."""
         self.next = pb.Report()
         self.runs: list[int] = []
         self.values: list[bytes] = []
-        """These two belong into `next`. Lists are faster."""
+        """`runs` and `values` are copied into `next` when it is sent. Lists are faster than a message."""
         self.has_news = self.has_to_repeat = False
 
     def number_above(self, saved_report: int = 0) -> None:
-        """Keep the Ingress from taking the reports of this process for late ones of the process before."""
+        """Number further reports above `saved_report`, so that they do not look like late ones."""
         if saved_report:
             self.reports.last = max(self.reports.last, saved_report + REPORTS_AHEAD)
 
 
 class Outcomes:
-    """Not thread-safe.
+    """The runs of all schedulers, and their outcomes. Not thread-safe.
 
     Args:
         addresses: Those of the schedulers.
@@ -75,15 +76,14 @@ class Outcomes:
     ) -> None:
         self.schedulers = [Scheduler(address, new_session(), first_report, now) for address in addresses]
         self.has_news = False
-        """Whether a status should be sent: before the executor waits, or starts a function that may be
-        long."""
+        """True if a status should be sent before the executor waits, or starts a function that may be long.
+        """
         self.has_ended = False
-        """Whether the executor has stopped taking runs."""
+        """True if the executor has stopped taking runs."""
         self._save = save
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
-        """Go on with the sessions of the process before. Return how many of its runs get the outcome
-        `died`."""
+        """Continue the sessions of the previous process. Return how many runs get the outcome `died`."""
         schedulers: dict[int, Scheduler] = {}
         outcomes: dict[tuple[int, int], pb.Outcome | None] = {}
         for kind, session, number, *rest in records:
@@ -137,7 +137,7 @@ class Outcomes:
 
     @property
     def has_unconfirmed(self) -> bool:
-        """Whether an Ingress may lack an outcome."""
+        """True if an Ingress may lack an outcome."""
         return any(
             each.runs or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
             for each in self.schedulers
@@ -146,9 +146,9 @@ class Outcomes:
     # --- from an Ingress ---
 
     def on_run(self, run: pb.Run, now: float) -> list[RunRequest]:
-        """Return the new requests. Raises BadMessageError."""
+        """Process a `Run` message, and return its new requests. Raises BadMessageError."""
         scheduler = self._scheduler(run.session)
-        if scheduler is None:  # it has to learn the session
+        if scheduler is None:  # the Ingress has to learn the session from a status
             self.has_news = True
             return []
         scheduler.heard_at, first, ids = now, run.first, run.ids
@@ -209,14 +209,16 @@ class Outcomes:
     # --- from the functions ---
 
     def start(self, request: RunRequest) -> bool:
-        """Note that code of the user may run from now on. Returns False if the run has an outcome already."""
+        """Note that user code may run from now on. Return False if the run already has an outcome."""
         request.is_started = True
         self._save((STARTED, request.owner.session, request.number))
         return request.number in request.owner.open
 
     def succeed(self, request: RunRequest, value: bytes, following: RunRequest | None = None) -> None:
-        """As `end`, for a result with nothing to store. Then `start` the following request of its block,
-        with the same record."""
+        """End a run with a result that needs no write to the store.
+
+        Also `start` the `following` request of its block, with the same journal record.
+        """
         scheduler, number = request.owner, request.number
         if scheduler.open.pop(number, None) is not None:
             scheduler.runs.append(number)
@@ -238,7 +240,7 @@ class Outcomes:
             self._add(request.owner, pb.Report(outcomes=[outcome]))
 
     def give_back(self, requests: Iterable[RunRequest]) -> None:
-        """Report that runs will not start here. Those with consecutive numbers share an entry."""
+        """Report that runs will not start here. Runs with consecutive numbers share an entry."""
         for request in requests:
             scheduler, number = request.owner, request.number
             if scheduler.open.pop(number, None) is None:
@@ -255,7 +257,7 @@ class Outcomes:
             )
 
     def end_all(self, died: pb.Outcome) -> None:
-        """The executor stops: what has started gets this outcome, and nothing else will start."""
+        """Stop taking runs. Started runs get the outcome `died`, and no other run will start."""
         self.has_ended = True
         for scheduler in self.schedulers:
             for request in [each for each in scheduler.open.values() if each.is_started]:
@@ -277,8 +279,10 @@ class Outcomes:
     # --- to the schedulers ---
 
     def tick(self, now: float) -> None:
-        """Reveal the loss of a last report with a further one; less often if the Ingress is silent for
-        long."""
+        """Make a further report due if the last one is unconfirmed, so that its loss shows.
+
+        This happens less often if the Ingress has been silent for long.
+        """
         for each in self.schedulers:
             if each.reports.unconfirmed and now - each.sent_at >= max(QUIET_S, (now - each.heard_at) / 8):
                 self.has_news = each.has_news = True

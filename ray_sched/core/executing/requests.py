@@ -25,14 +25,14 @@ class RunHeader(Header):
     def __init__(
         self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], pin: str, takes_blobs: bool
     ) -> None:
-        """For all but `raw` see `Run`. Raises BadMessageError."""
+        """Parse a header. The other arguments are fields of `Run`. Raises BadMessageError."""
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
         self.pin = pin
         self.dag = self.name if self.is_dag else fields.step.dag
-        """Empty for the call of a single function."""
+        """The DAG's name; empty for the call of a single function."""
         self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
         self.has_limit = bool(self.options.limit)
         self.is_for_job = self.options.detached
@@ -46,12 +46,12 @@ class RunHeader(Header):
         self.is_for_caller = bool(self.to.reply_to) and not (
             self.is_stored or self.is_kept or self.is_continued
         )
-        """Whether only the calling program reads the result, which has its own modules and files."""
+        """True if only the calling program reads the result. That program has its own modules and files."""
         has_extras = self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or pin
         self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
-        """Whether its requests are items of a map that need nothing but their arguments."""
+        """True if the requests are items of a map that need nothing but their arguments."""
         self.stay_bytes = self._stay_bytes() if takes_blobs else 0
-        """A result of this size or more is a blob; 0: none is."""
+        """A result of this size or more becomes a blob. With 0, no result does."""
 
     def _stay_bytes(self) -> int:
         if self.has_next:
@@ -79,32 +79,32 @@ class RunRequest:
     """A call that an Ingress owns. The class attributes are defaults, which most requests keep."""
 
     position = 0
-    """In `header.functions`: the function that runs, or is next."""
+    """The index in `header.functions` of the function that runs, or is next."""
     batch: object = None
     """The same object for all requests that an Ingress has sent as one batch."""
     given: tuple[Any, ...] = ()
-    """In a chain: the result of the function before, as the only item."""
+    """In a chain: the result of the previous function, as the only item."""
     dependencies: Any = None
-    """Of a causal call: what it has read."""
+    """What a causal call has read."""
     missed_at = 0.0
-    """When a key was found missing to which an argument refers, in seconds of the monotonic clock."""
+    """When a store key that an argument refers to was found missing, in monotonic seconds."""
     shown = ""
-    """Its arguments in short."""
+    """A short text of the arguments."""
     failures = 0
-    """How many attempts of its call the Ingress has seen fail."""
+    """How many attempts of the call the Ingress has seen fail."""
     types: Any = None
-    """Of an HTTP call: the `FunctionTypes` of its present function, if that has annotations."""
+    """For an HTTP call: the `FunctionTypes` of the present function, if it has annotations."""
     is_started = False
     is_cancelled = False
     is_unread = False
-    """Whether its caller has stopped reading its items."""
+    """True if the caller has stopped reading the generator's items."""
     items: int | None = None
-    """How many items of its generator were sent; None unless it is streamed."""
+    """How many items of the generator were sent; None unless the call is streamed."""
     on_credit: Callable[[int], None] | None = None
     files: Mapping[str, Any] = MappingProxyType({})
-    """In a chain: the opened files of its arguments, by name."""
+    """In a chain: the opened files of the arguments, by name."""
     inputs: Mapping[str, Callable[[], Any]] = MappingProxyType({})
-    """The same for the results of other calls, by id."""
+    """In a chain: the opened results of other calls, by id."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(
@@ -115,7 +115,7 @@ class RunRequest:
         self.function = header.functions[0]
         self._arguments = arguments
         self.owner = owner
-        """The `Scheduler` of `outcomes.py` that has sent it; None for the original protocol."""
+        """The `Scheduler` of `outcomes.py` that has sent the request; None for the original protocol."""
         self.number = number
 
     @property
@@ -125,17 +125,17 @@ class RunRequest:
 
     @property
     def size(self) -> int:
-        """The bytes of its arguments."""
+        """The size of the serialized arguments."""
         return len(self._arguments)
 
     @property
     def attempt(self) -> int:
-        """The number of its call's attempt, from 1."""
+        """The number of the call's attempt, from 1."""
         return self.failures + self.header.fields.repetition + 1
 
     @property
     def is_first(self) -> bool:
-        """Whether no other function of its call has run before."""
+        """True if no other function of the call has run before this one."""
         return not self.position and (not self.header.is_step or self.header.fields.step.is_first)
 
     def arguments(self) -> cb.Arguments:
@@ -146,12 +146,12 @@ class RunRequest:
         return self._dag_call.function_args[self.function]
 
     def dag_inputs(self) -> Mapping[str, bytes]:
-        """Return `DagCall.inputs` of a chain, after `arguments`."""
+        """Return `DagCall.inputs` of a chain. Call `arguments` first."""
         assert self._dag_call is not None
         return self._dag_call.inputs
 
     def all_arguments(self) -> list[cb.Arguments]:
-        """Return the same for all functions of a chain."""
+        """Return the arguments of all functions of a chain."""
         return self.header.parse_arguments(self._arguments)
 
     def follow(self, result: Any) -> None:
@@ -166,7 +166,7 @@ class OriginalRequest(RunRequest):
     def __init__(self, header: pb.CallHeader, arguments: bytes, entry: int, answer_to: Destination) -> None:
         super().__init__(answer_to.call_id, run_header(header.SerializeToString()), arguments)
         self.entry = entry
-        """Its number in the file of unfinished calls."""
+        """The request's number in the file of unfinished calls."""
         self.answer_to = answer_to
 
     @classmethod
@@ -193,7 +193,7 @@ class DagRequest(OriginalRequest):
         function = function or cb.Dag.FunctionReference()
         self.schedule = schedule
         self.triggers = triggers
-        """In the order of `schedule.triggers`; a single one with MULTIEXEC."""
+        """The triggers, in the order of `schedule.triggers`. With MULTIEXEC there is only one."""
         self.is_multiexec = function.type == cb.MULTIEXEC
         places = schedule.locations
         self.sinks = [

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 MAX_RETURNED = 2_000
-"""Runs that `RunLog.after` returns at most."""
+"""The most runs that `RunLog.after` returns."""
 ALL: Final = -(2**62)
 """For `RunLog.after`: a number before that of each run."""
 
@@ -20,7 +20,7 @@ class FinishedRun(NamedTuple):
     """The executor's process numbers its runs from 1. Those of the process before have lower numbers."""
     id: str
     function: str
-    """"" if only the call is known."""
+    """The function's name; "" if only the call is known."""
     dag: str
     """The DAG's name; "" for a call of a single function."""
     began_unix_s: float
@@ -29,14 +29,14 @@ class FinishedRun(NamedTuple):
     """The error's type and text; "" if there was none."""
     traceback: str = ""
     arguments: str = ""
-    """In short; "" if they are hidden."""
+    """A short text of the arguments; "" if they are hidden."""
 
 
 class RunLog:
-    """One thread may add runs while others read. `kept` is how many runs are remembered."""
+    """The latest `kept` runs. One thread may add runs while others read."""
 
     def __init__(self, kept: int) -> None:
-        self._runs: deque[tuple[Any, ...]] = deque(maxlen=kept)  # named ones take longer to make
+        self._runs: deque[tuple[Any, ...]] = deque(maxlen=kept)  # named tuples take longer to make
         self._number = 0
 
     def add(
@@ -58,7 +58,7 @@ class RunLog:
         self._number += count
 
     def restore(self, runs: Sequence[FinishedRun]) -> None:
-        """Add the runs of the process before. The last one, which nobody has seen yet, counts as new."""
+        """Add the runs of the previous process. The last one, which nobody has seen yet, counts as new."""
         for number, run in enumerate(runs, 2 - len(runs)):
             self._runs.append(run._replace(number=number))
         self._number = min(1, len(runs))

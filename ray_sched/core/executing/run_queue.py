@@ -12,7 +12,7 @@ Rules:
    trigger has a run of its own, in the order of arrival.
 4. A `ReportPins` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the
 place.
-5. An Ingress forms the batches of its calls. Only requests of the original protocol are joined here.
+5. An Ingress forms the batches of its calls. This module batches only requests of the original protocol.
 6. A pin with `setup` waits until no function runs, and then comes first. It takes no other pin's place.
 
 A continuation may call the same function again under the same id. So finished calls are not remembered.
@@ -54,7 +54,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
 MAX_QUEUED_PINS: Final = 1000
-"""Pins that wait for their functions to be loaded. Further pins are refused."""
+"""The most pins that may wait for their functions to be loaded. Further pins are refused."""
 
 Key = tuple[str, str]
 """The id of a call, and one of its functions."""
@@ -65,7 +65,7 @@ class _Waiting:
     """A schedule that waits for triggers, or a MULTIEXEC one that is not done."""
 
     request: DagRequest
-    """Without its triggers."""
+    """The request, without its triggers."""
     since_s: float
     wanted: tuple[str, ...]
     triggers: deque[cb.DagTrigger] = field(default_factory=deque)
@@ -73,9 +73,12 @@ class _Waiting:
 
 
 class ExecutorQueue:
-    """`limit`: how many schedules, and how many triggers, may wait. `depart_timeout_s`: how long a
-    schedule waits if the executor departs. `depart_linger_s`: how long a departing executor still accepts
-    calls."""
+    """The work that waits on one executor.
+
+    - `limit`: how many schedules, and how many triggers, may wait.
+    - `depart_timeout_s`: how long a schedule waits if the executor departs.
+    - `depart_linger_s`: how long a departing executor still accepts calls.
+    """
 
     def __init__(
         self,
@@ -101,12 +104,12 @@ class ExecutorQueue:
         """The pins with `setup` that wait."""
         self._ready: deque[RunRequest] = deque()
         self._waiting: OrderedDict[Key, _Waiting] = OrderedDict()
-        """The oldest first."""
+        """The waiting schedules, the oldest first."""
         self._orphans: OrderedDict[Key, tuple[float, list[cb.DagTrigger]]] = OrderedDict()
         """Triggers without a schedule and when the first one arrived; the oldest first."""
         self._orphan_count = 0
         self._without_keys = 0
-        """Requests that wait for `KeysExist`."""
+        """The number of requests that wait for `KeysExist`."""
         self._departing = False
         self._now = self._leaves_at = 0.0
 
@@ -128,13 +131,13 @@ class ExecutorQueue:
         return len(self._ready)
 
     def queued_from(self, depth: int) -> int:
-        """Return how many of them have at least this depth. Any thread may call this."""
+        """Return how many queued requests have at least this depth. Any thread may call this."""
         return (
             sum(request.header.depth >= depth for request in list(self._ready)) if depth else len(self._ready)
         )
 
     def take_not_started(self) -> list[RunRequest]:
-        """Take the requests off the queue that their Ingress can send elsewhere."""
+        """Remove and return the queued requests that their Ingress can send elsewhere."""
         taken: list[RunRequest] = []
         kept: deque[RunRequest] = deque()
         for request in self._ready:
@@ -144,12 +147,12 @@ class ExecutorQueue:
         return taken
 
     def add(self, request: RunRequest) -> None:
-        """As `handle` does for a request."""
+        """Queue a request, as `handle` does."""
         self._ready.append(request)
 
     @property
     def waiting(self) -> int:
-        """How many functions wait for triggers, or for the keys that their arguments refer to."""
+        """How many functions wait for triggers, or for the store keys that their arguments refer to."""
         return len(self._waiting) + self._without_keys
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -195,14 +198,16 @@ class ExecutorQueue:
         return Run((ready.popleft(),), False) if is_alike else None
 
     def next_item(self, request: RunRequest) -> RunRequest | None:
-        """As `next_alike`, for the items of a block. One that was cancelled stays."""
+        """Take the next item of the same block off the queue. A cancelled item stays."""
         ready = self._ready
         is_alike = ready and ready[0].header is request.header and ready[0].batch is None
         return ready.popleft() if is_alike and not ready[0].is_cancelled else None
 
     def has_late_block(self, received_before: float) -> bool:
-        """Return whether the next request is an item of a block that came before this time, and whose size
-        the Ingress has chosen. Any thread may call this."""
+        """Return whether the next request is an item of a block that arrived before this time.
+
+        Only blocks whose size the Ingress has chosen count. Any thread may call this.
+        """
         try:
             request = self._ready[0]
         except IndexError:
@@ -211,8 +216,10 @@ class ExecutorQueue:
         return header.is_of_map and not header.chunk_size and owner.received_at < received_before
 
     def next_work(self, least_depth: int = 0) -> Work | None:
-        """Take the next piece of work off the queue, if there is any. Calls that are less deep than
-        `least_depth` stay."""
+        """Take the next piece of work off the queue, if there is any.
+
+        Calls that are less deep than `least_depth` stay.
+        """
         if self._pins or self._setups:
             return LoadFunction((self._pins or self._setups).popleft())
         if least_depth:
@@ -361,7 +368,7 @@ class ExecutorQueue:
         while self._waiting:
             key, oldest = next(iter(self._waiting.items()))
             if oldest.running:
-                # It does not wait for triggers: its time-out starts again.
+                # A running function does not wait for triggers, so its time-out starts again.
                 oldest.since_s = now
                 self._waiting.move_to_end(key)
             if now - oldest.since_s < timeout_s:
@@ -388,7 +395,10 @@ class ExecutorQueue:
 
 
 def _batch_key(request: RunRequest) -> tuple[str, bool, int]:
-    """Requests with the same key may be in one batch: the function gets a list for each argument."""
+    """Return what the requests of one batch must have in common.
+
+    That includes the number of arguments, because the function gets a list for each argument.
+    """
     try:
         count = len(request.arguments().values)
     except BadMessageError:  # it fails when it runs

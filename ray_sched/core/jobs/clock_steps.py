@@ -3,8 +3,8 @@
 - A job with the option `at` follows the clock.
 - For rows, a step forwards is time that has passed, as when the machine has slept.
 - After a step backwards, a row may be *misdated*: its pause or its lifetime ends later than it would if it
-  began now. Such a row gets a deadline on the monotonic clock, which is that whole time from now on. The row
-  does not change, because the clock may be wrong now, and return.
+  began now. Such a row gets a deadline on the monotonic clock, which is the whole pause or lifetime from now
+  on. The row does not change, because the clock may be wrong now, and be corrected later.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ray_sched.core.jobs.rows import Row
 
 
 class Deadline(NamedTuple):
-    """Of a misdated row. It holds while the row has these times."""
+    """The deadline of a misdated row. It applies while the row has these times."""
 
     at: float
     id: str
@@ -32,7 +32,7 @@ class Deadline(NamedTuple):
 
 
 def deadlines(rows: Iterable[Row], unix_s: float, now: float) -> list[Deadline]:
-    """Return a heap for the misdated ones among rows that are shelved or have ended."""
+    """Return a heap with the deadlines of the misdated rows. The `rows` are shelved or have ended."""
     found = []
     for row in rows:
         if row.ended_at:
@@ -49,12 +49,12 @@ def deadlines(rows: Iterable[Row], unix_s: float, now: float) -> list[Deadline]:
 class ClockSteps:
     def __init__(self, ledger: Ledger) -> None:
         self.deadlines: list[Deadline] = []
-        """A heap. It is replaced after each step."""
+        """A heap of deadlines. It is replaced after each step of the clock."""
         self._ledger = ledger
         self._owner = ledger.owner
 
     def on_step(self, now: float) -> None:
-        """Give the jobs in the table that wait for a time of the clock their new pauses."""
+        """Recompute the pauses of the jobs in the table that have the option `at`."""
         ledger = self._ledger
         ledger.stepped_at = now
         for call in [each for each in self._owner.table.calls.values() if each.header.is_delayed]:
@@ -65,7 +65,7 @@ class ClockSteps:
                     self._owner.pauses.pause(call, due, now)
 
     def tick(self, now: float) -> None:
-        """Let the jobs go on whose deadlines have come, and remove the rows of those that have ended."""
+        """Handle the deadlines that have come: resume waiting jobs, and remove the rows of ended ones."""
         due: dict[str, Deadline] = {}
         while self.deadlines and self.deadlines[0].at <= now and len(due) < LOADED_AT_ONCE:
             deadline = heapq.heappop(self.deadlines)

@@ -1,8 +1,9 @@
-"""The times of a cron expression in a time zone. It is spelled as in `crontab(5)`, or with a second first.
+"""The times of a cron expression in a time zone. The syntax is that of `crontab(5)`, with optional seconds
+first.
 
 An expression for all hours follows real time, so its intervals stay the same when the clocks change. Any
-other follows the wall clock: a time that a change repeats counts the first time, and one that it skips counts
-at the moment of the change.
+other expression follows the wall clock. If a change repeats a time, only the first one counts. If a change
+skips a time, the moment of the change counts instead.
 
 The rules of a zone come from the package `tzdata`, or from the system if that has a newer release.
 """
@@ -38,10 +39,10 @@ _PERIODS: Final = {"seconds": 60, "minutes": 60, "hours": 24, "days": 31, "month
 
 
 class Cron:
-    """Times are Unix seconds."""
+    """A cron expression in a time zone. Times are Unix seconds."""
 
     def __init__(self, expression: str, timezone: str) -> None:
-        """Raises BadMessageError."""
+        """Parse the expression, and look up the time zone. Raises BadMessageError."""
         self._expression = _spelled_out(expression)
         try:
             self._zone = _zone(timezone or "UTC")
@@ -89,9 +90,9 @@ class Cron:
         return next((each for each in times if each > unix_s), 0.0)
 
     def latest(self, first: float, until: float) -> float:
-        """Return the latest time from `first`, which is one, up to `until`."""
+        """Return the expression's latest time up to `until`. `first` must be one of its times."""
         found, low, high = first, first, until
-        while high - low >= 1:  # a search, because an outage may have missed millions of times
+        while high - low >= 1:  # a binary search, because an outage may have missed millions of times
             middle = (low + high) / 2
             if 0 < (following := self.after(middle)) <= until:
                 found = low = following
@@ -123,7 +124,7 @@ def _parsed(expression: str) -> CronSim:
 
 @cache
 def _zone(name: str) -> ZoneInfo:
-    """Raises LookupError, ValueError, OSError."""
+    """Return the time zone with this name. Raises LookupError, ValueError or OSError."""
     package = resources.files(tzdata)
     if _system_release() > tzdata.IANA_VERSION or name not in package.joinpath("zones").read_text().split():
         return ZoneInfo.no_cache(name)  # it prefers the system's files

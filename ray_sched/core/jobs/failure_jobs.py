@@ -1,7 +1,7 @@
 """The option `on_failure`: a job that has failed for good makes another job, which gets its record.
 
-That job begins as a shelved row, in the commit that first has the failure. So it exists exactly if the
-failure does, whatever is killed and when. It has no `on_failure` itself, so there is no chain.
+That job begins as a shelved row, in the first commit that has the failure. So it exists if and only if the
+failure is on the disk, whichever process is killed. It has no `on_failure` itself, so there is no chain.
 """
 
 from __future__ import annotations

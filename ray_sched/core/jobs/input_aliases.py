@@ -1,7 +1,8 @@
 """Finds the inputs of a new call whose names are not their ids: see `InputAlias` in calls.proto.
 
-A call that has joined another one by its key is not in the table, so the call with the key takes its place.
-That needs equal arguments. If futures hide them, the input stays unknown, and the refusal says so.
+A call that has joined another call by its idempotency key is not in the table, so that other call takes its
+place. This needs equal arguments. If futures hide the arguments, the input stays unknown, and the refusal
+says so.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class NamedInputs:
         return [*dict.fromkeys(self._ids.values())]
 
     def noted_in(self, header: Header) -> Header:
-        """Return the call's header with the names of its inputs, if the executor needs these."""
+        """Return the call's header with the names of its inputs, if the executor needs them."""
         if all(name == id for name, id in self._ids.items()):
             return header
         fields = pb.CallHeader.FromString(header.raw)
@@ -44,7 +45,7 @@ class NamedInputs:
         return error
 
     def _id_of(self, alias: pb.InputAlias, now: float) -> str:
-        """Return `alias.id` if there is no such call."""
+        """Return the id of the call that an alias stands for; `alias.id` if there is no such call."""
         ledger = self._ledger
         if not alias.header:
             found = ledger.find(alias.id, now)

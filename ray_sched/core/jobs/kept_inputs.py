@@ -1,10 +1,11 @@
 """The inputs of a job in its row: the ids of the calls that it needs, and the results that are there.
 
-A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program;
-without `kvs.path` only if the job fails, so that it can be run again. It is held until the job's last commit.
+A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
+Without `kvs.path` it is copied only if the job fails, so that the job can be run again. A large input is held
+until the job's last commit.
 
 When the row is loaded, a call that is no longer known gets a stand-in that has only its result. The job goes
-on waiting for other jobs, and fails if it has waited for a plain call, because that is lost.
+on waiting for other jobs, but fails if it was waiting for an ordinary call, because that call is lost.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _STAND_IN: Final = pb.CallHeader(name="input").SerializeToString()
 
 
 class KeptInputs:
-    """`use` gets a program, a key of the store that it needs, and the time.
+    """Collects the results of each job's inputs, for its row.
 
-    `recall` is `Ledger.recall_id`.
+    `use` is `Ledger.use`, and `recall` is `Ledger.recall_id`.
     """
 
     def __init__(
@@ -40,17 +41,17 @@ class KeptInputs:
         self._owner = owner
         self._use = use
         self._answers: dict[Call, dict[str, bytes]] = {}
-        """For each job, by the ids of its inputs. A result that is not there yet is empty."""
+        """The results of each job's inputs, by their ids. A result that is not there yet is empty."""
         self._awaiting: dict[str, dict[Call, None]] = {}
         """The open jobs that lack the result of each call, by its id."""
         self._polled: dict[Call, None] = {}
         """The jobs that wait for the store to get a large input. No event announces that."""
         self.due: dict[Call, None] = {}
-        """The jobs for `grown`."""
+        """The jobs that `grown` has to check."""
         self._large: dict[Call, dict[Call, None]] = {}
         """The inputs that each job holds here."""
         self.copying: set[Call] = set()
-        """The jobs of which a large input may still get to the store."""
+        """The jobs with a large input that may still reach the store."""
 
     def note_ends(self) -> None:
         """Let `grown` look at the jobs whose inputs have ended."""
@@ -60,7 +61,7 @@ class KeptInputs:
         ended.clear()
 
     def update(self, job: Call, now: float) -> bool:
-        """Note the results that have come. Return whether there are any, or the copying has ended."""
+        """Note a job's new input results. Return whether there are any, or the copying has ended."""
         answers = self._answers.get(job) or self._answers.setdefault(job, dict.fromkeys(job.inputs, b""))
         missing, has_grown = [id for id, answer in answers.items() if not answer], False
         was_copying = job in self.copying
@@ -108,11 +109,11 @@ class KeptInputs:
         self.due.update(self._polled)
 
     def grown(self, now: float, most: int | None = None) -> list[Call]:
-        """Look at `most` of the `due` jobs, and return those whose rows have to be written again."""
+        """Check up to `most` of the `due` jobs, and return those whose rows have to be written again."""
         return [job for job in [*islice(self.due, most)] if self.update(job, now)]
 
     def _lasting(self, source: Call, program: str, now: float) -> bytes:
-        """Return an answer that needs no machine; none until a large result is in the store."""
+        """Return an input's answer in a form that needs no machine; empty until a large result is stored."""
         answer = source.answer
         if answer_forms.is_blob(answer):
             if (blob := self._owner.blobs.of.get(source)) is None or not blob.key:

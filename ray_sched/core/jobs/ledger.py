@@ -1,4 +1,4 @@
-"""Keeps the rows of jobs, and of calls with keys, in step with the table of calls.
+"""Keeps the rows of jobs, and of calls with idempotency keys, in step with the table of calls.
 
 One commit is under way at a time, and has all that has changed since the one before it.
 
@@ -7,9 +7,9 @@ One commit is under way at a time, and has all that has changed since the one be
 - If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
 - If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
 - A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
-  moment when somebody asks for its id or key. So do calls that have ended.
-- After a restart, the journal is newer than the rows. Open rows that it lacks are loaded, and one that was
-  running has lost an attempt.
+  moment when somebody asks for its id or idempotency key. Ended calls come back for such a moment, too.
+- After a restart, the journal is newer than the rows. Open rows that the journal lacks are loaded. If such a
+  row was running, that attempt counts as failed.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import code_of
 
 SHELVED_S: Final = 60.0
-"""A job that waits for longer is shelved..."""
+"""A job that waits for longer than this is shelved."""
 NEARLY_DUE_S: Final = 30.0
-"""...until so long before its time."""
+"""A shelved job comes back into the table this long before it is due."""
 LOADED_AT_ONCE: Final = 500
 MAX_LOADED: Final = 20_000
-"""Shelved jobs that are due stay on the disk while so many others of them are open."""
+"""Due jobs stay shelved while this many jobs that were loaded from the disk are open."""
 RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
@@ -71,7 +71,7 @@ _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome
 
 
 class Ledger:
-    """The `owner` must have been made with `SHELVED_S`."""
+    """Writes the changes of calls to rows, and loads rows. The `owner` must be made with `SHELVED_S`."""
 
     def __init__(self, config: Config, owner: CallOwner, rows: Rows) -> None:
         self.owner = owner
@@ -79,11 +79,13 @@ class Ledger:
         self.changes = Commit()
         """The next commit, without its rows."""
         self.number = 1
-        """Of the next commit."""
+        """The number of the next commit."""
         self.gates: dict[Address, int] = {}
-        """Executors whose further messages have to wait, and for which commit."""
+        """The executors whose further messages have to wait, each with the number of the commit."""
         self.unstored: dict[Call, float] = {}
-        """The calls whose results or inputs are on their way to the store, and when they ended, in order."""
+        """The ended calls whose results or inputs are on their way to the store, with their end times, in
+        order.
+        """
         self.unconfirmed: set[Call] = set()
         """New calls that are refused if their commit fails."""
         self.stepped_at = 0.0
@@ -94,9 +96,12 @@ class Ledger:
         self._held: set[Call] = set()
         """The calls whose rows are open. Each has the holder `ROW`."""
         self._new: set[Call] = set()
-        """Those among them whose rows do not wait for the store: new ones, and see `write_cancels`."""
+        """The held calls whose rows are written without waiting for the store.
+
+        These are new calls, and cancelled ones after `write_cancels`.
+        """
         self._only_keys: set[Call] = set()
-        """Those among them that are no jobs."""
+        """The held calls that are not jobs, and have a row only for their idempotency keys."""
         self._inputs = KeptInputs(owner, self.use, self.recall_id)
         self._dirty: dict[Call, None] = {}
         self._writing: dict[Call, Row] = {}
@@ -114,7 +119,7 @@ class Ledger:
     # --- from the table to the disk ---
 
     def use(self, program: str, key: str, now: float) -> None:
-        """Let the store keep a key for the jobs and schedules of a program."""
+        """Let the store keep a store key for as long as the jobs and schedules of a program need it."""
         self.changes.uses[key, program] = self.unix_s(now)
 
     @property
@@ -122,7 +127,7 @@ class Ledger:
         return bool(self._dirty or self.changes)
 
     def note_changes(self, now: float) -> None:
-        """Take in the table's transitions. Call this before their effects are carried out."""
+        """Process the table's transitions. Call this before their effects are carried out."""
         changed, owner = self._table.changed, self.owner
         for call in changed:
             state = call.state
@@ -139,11 +144,11 @@ class Ledger:
             starts.clear()
 
     def note_history(self, now: float) -> None:
-        """Let the next commit have the counts of all calls so far. If it fails, they are lost."""
+        """Add the counts of all calls so far to the next commit. If that commit fails, they are lost."""
         self.changes.history += self._table.tallies.take(self.unix_s(now))
 
     def set_limit(self, name: str, settings: LimitSettings) -> None:
-        """Raises BadMessageError."""
+        """Create or change a limit, and add it to the next commit. Raises BadMessageError."""
         self.owner.rules.check_new(name, settings)
         self.owner.rules.set_limit(name, settings)
         self.changes.limits[name] = settings
@@ -174,14 +179,17 @@ class Ledger:
             self._dirty[call] = None
 
     def write_cancels(self) -> None:
-        """Let the next commit have the cancelled calls, although the store does not have their errors yet."""
+        """Add the cancelled calls to the next commit, although the store does not have their errors yet."""
         for call in self.unstored:
             if call.outcome == pb.Outcome.CANCELLED:
                 self._new.add(call)
                 self._dirty[call] = None
 
     def take(self, now: float, *, is_last: bool = False) -> Commit:
-        """Return the next commit. `on_committed` or `on_failed` follows. The last one waits for no result."""
+        """Return the next commit. The caller must then call `on_committed` or `on_failed`.
+
+        With `is_last`, the commit also has the calls whose results are not in the store yet.
+        """
         self.note_changes(now)
         if is_last:
             self.note_history(now)
@@ -229,7 +237,7 @@ class Ledger:
             self._note(call, now)
 
     def on_failed(self, error: RaySchedError, now: float) -> None:
-        """A commit has failed. The caller drops all messages that wait at `gates`."""
+        """Handle a failed commit. The caller drops all messages that wait at `gates`."""
         self.note_changes(now)
         owner, failed, changes = self.owner, self._written, self.changes
         self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
@@ -248,7 +256,7 @@ class Ledger:
             changes.removed.add(call.id)  # in case only the sync has failed
 
     def take_back(self, now: float) -> None:
-        """Let the calls wait again whose runs have not passed the `gates`."""
+        """Pause the calls whose runs still wait at the `gates`."""
         self.note_changes(now)
         for call in self._gated:
             self.owner.take_back(call, now + NO_DISK_S, now)
@@ -326,7 +334,7 @@ class Ledger:
             self.owner.given.follow(call, now)
 
     def _forget(self, call: Call, now: float) -> None:
-        """Take an ended call out of the table, whoever holds it: another one may get its id."""
+        """Take an ended call out of the table in spite of its holders, because a new call may get its id."""
         if call.has_ended:
             self.owner.blobs.remove(call)
             self._table.transition([call], FORGET, now, GONE)
@@ -337,7 +345,7 @@ class Ledger:
         """Take a job out of the table, unless somebody waits for it there."""
         if call.holders.keys() - {Holder.ROW, Holder.KEY} or self.owner.results.is_watched(call):
             return False
-        self.owner.inputs.wake([call])  # it forgets the calls that have waited for this one, and have ended
+        self.owner.inputs.wake([call])  # this clears the list of its waiters, which have all ended
         self._table.transition([call], SHELVE, now, GONE)
         self._forget(call, now)
         return True
@@ -360,14 +368,14 @@ class Ledger:
         self._load_due(now)
 
     def prepare(self, header: Header, ids: Sequence[str], now: float) -> None:
-        """Bring back the calls that have these ids or the header's key, before calls are submitted."""
+        """Load the rows with these ids or with the header's idempotency key, before calls are submitted."""
         self.recall_ids(ids, now)
         self._keys.expire(now)
         if header.key and not self._keys.is_taken(header):
             self._recall_key(header.key, keys.identity(header)[0], now)
 
     def recall_ids(self, ids: Iterable[str], now: float) -> None:
-        """Bring back the calls that are only rows."""
+        """Load into the table those of these calls that are only rows."""
         if missing := [id for id in ids if id not in self._table.calls]:
             self._recall(self.rows.by_ids(missing), now)
 
@@ -376,7 +384,7 @@ class Ledger:
         return self._table.calls.get(id)
 
     def find(self, name: str, now: float) -> Call | None:
-        """As `CallOwner.find`, but a call that is only a row comes back into the table."""
+        """Return a call by its id or idempotency key. A call that is only a row comes back into the table."""
         if self.owner.find(name) is None and self.recall_id(name, now) is None:
             self._recall_key(name, None, now)
         return self.owner.find(name)
@@ -416,7 +424,7 @@ class Ledger:
                 self._keep_recalled(self._call_of(row, now), now)
 
     def _load(self, row: Row, now: float) -> Call:
-        """Go on with an open row."""
+        """Put an open row into the table, and let its call continue."""
         call, owner = self._call_of(row, now), self.owner
         self._hold(call)
         self._inputs.restore(call, row.inputs, now)
@@ -493,7 +501,10 @@ class Ledger:
         return self._keys.holder_of_key(header) if header.key else None
 
     def run_again(self, id: str, now: float) -> None:
-        """Accept a failed job anew, with its id. It takes its key back, also from another failed call."""
+        """Accept a failed job again, with the same id.
+
+        The job takes its idempotency key back, even if another failed call has it.
+        """
         [row], owner = self.rows.by_ids([id]), self.owner
         if (before := self._table.calls.get(id)) is not None:
             self._forget(before, now)
@@ -531,11 +542,12 @@ class Ledger:
                     changed[call] = None
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
-            self.recall_ids(call.inputs, now)  # their rows may have taken their places
+            # ended inputs may have been dropped above, and are now only rows
+            self.recall_ids(call.inputs, now)
             yield len(call.inputs)
 
     def _has_ended(self, call: Call, row: Row) -> bool:
-        """Return whether a row has ended since its call came, or without this journal, on another machine."""
+        """Return whether a call's row has ended since the call came, perhaps on another machine."""
         is_unstored = call.has_ended and call.latest_event != STORE
         return row.ended_at >= self.unix_s(call.came_at) and not is_unstored
 

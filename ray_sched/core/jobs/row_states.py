@@ -27,7 +27,7 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_ANSWER_BYTES: Final = 1 << 20
-"""Of an error, or of a result that the store lacks, in a row."""
+"""The largest error, or result that the store lacks, that a row can have."""
 
 
 class RowState(NamedTuple):
@@ -42,7 +42,7 @@ class RowState(NamedTuple):
 
 
 def longest_pause_s(row: Row, header: Header) -> float:
-    """Return how long a call can have to wait for a time. If its row says more, the clock was set back."""
+    """Return the longest pause that a call can have. If its row says more, the clock was set back."""
     if row.attempts:
         named_s = asked_pause_s(row.answer)  # rows of earlier versions name none
         return max(named_s or longest_job_pause_s(row.attempts), NO_EXECUTOR_PAUSE_S)

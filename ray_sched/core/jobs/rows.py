@@ -1,4 +1,4 @@
-"""What the disk has of jobs, of calls with keys, and of schedules.
+"""The rows on the disk: of jobs, of calls with idempotency keys, and of schedules.
 
 A row has Unix times, because the monotonic clock begins anew with the machine.
 """
@@ -19,12 +19,15 @@ from ray_sched.wire.codec import parse
 
 WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
 STATE_AFTER: Final[dict[int, str]] = {pb.Outcome.DONE: SUCCEEDED, pb.Outcome.CANCELLED: CANCELLED}
-"""By `Outcome.Kind`. After all other kinds a job has FAILED."""
+"""A job's state by its `Outcome.Kind`. After all other kinds, the job has FAILED."""
 
 
 class Row(NamedTuple):
-    """A job, or a call with a key. If it replaces a row, the earlier `accepted_at` stays. So do that row's
-    `due_at` and `started_at` in the place of a 0."""
+    """A job, or a call with an idempotency key.
+
+    If this replaces a row, the earlier `accepted_at` stays. The earlier `due_at` and `started_at` stay if the
+    new ones are 0.
+    """
 
     id: str
     is_job: bool
@@ -33,21 +36,22 @@ class Row(NamedTuple):
     schedule: str
     key: str
     key_scope: str
-    """What the function does (see `keys.identity`). Empty unless the call has its key."""
+    """What identifies the function (see `keys.identity`). Empty unless the call has its idempotency key."""
     state: str
     attempts: int
-    """How many have begun."""
+    """How many attempts have begun."""
     accepted_at: float
     due_at: float
     started_at: float
     ended_at: float
     expires_at: float
     is_shelved: bool
-    """True while it is not nearly due: it need not be in memory."""
+    """True while the job is not nearly due, so that it need not be in memory."""
     error: str
     answer: bytes
-    """The error value of a call that has ended with one. A result is here if it is a small one of a job, or
-    if the store has not taken it. Between attempts, this only names the length of the pause."""
+    """The error value of a call that has ended with one. It may also be a result: a job's small one, or one
+    that the store has not taken. Between attempts, this only names the length of the pause.
+    """
     inputs: bytes
     """See `kept_inputs.py`."""
     header: bytes
@@ -55,7 +59,7 @@ class Row(NamedTuple):
 
 
 class ScheduleRow(NamedTuple):
-    """The fields are those of the message `Schedule`."""
+    """A schedule. The fields are those of the message `Schedule`."""
 
     name: str
     cron: str
@@ -72,20 +76,23 @@ class ScheduleRow(NamedTuple):
 
 @dataclass
 class Commit:
-    """One commit."""
+    """The changes that are written in one transaction."""
 
     removed: set[str] = field(default_factory=set)
     """Ids whose rows are deleted before `rows` are written."""
     rows: list[Row] = field(default_factory=list)
-    """New ones are in the order of their acceptance."""
+    """The rows to write. New ones are in the order of their acceptance."""
     after_failures: dict[str, pb.FailureHandler] = field(default_factory=dict)
-    """By the ids of failed jobs among `rows`. Each gets a `failure_job`, unless it had failed before."""
+    """The `on_failure` of the failed jobs among `rows`, by id.
+
+    Each job gets a `failure_job`, unless its row had failed before.
+    """
     schedules: dict[str, ScheduleRow | None] = field(default_factory=dict)
-    """By name; None for one that is removed."""
+    """The changed schedules by name; None for one that is removed."""
     uses: dict[tuple[str, str], float] = field(default_factory=dict)
-    """When a program has said that it needs a key of the store, by key and program."""
+    """When a program has said that it needs a store key, by store key and program."""
     given: dict[tuple[str, str], bool] = field(default_factory=dict)
-    """Whether each of the `rows` still needs a large argument in the store, by the key and the row's id."""
+    """Whether a row still needs a large argument in the store, by store key and row id."""
     limits: dict[str, LimitSettings] = field(default_factory=dict)
     starts: list[Start] = field(default_factory=list)
     history: list[MinuteRow] = field(default_factory=list)
@@ -100,23 +107,23 @@ class Rows(Protocol):
     def by_ids(self, ids: Sequence[str]) -> list[Row]: ...
 
     def by_key(self, key: str, scope: str | None) -> Row | None:
-        """Return the latest row that has a key: in this scope, or in any."""
+        """Return the latest row with an idempotency key: in this scope, or in any if `scope` is None."""
 
     def unshelved(self) -> Iterable[Row]:
         """Return the open rows that are not shelved, in the order of their acceptance."""
 
     def shelved(self, until: float, most: int) -> list[Row]:
-        """Return the first of the shelved rows that are due by a time."""
+        """Return the first `most` shelved rows that are due by the time `until`."""
 
     def shelved_of(self, program: str, after: str, most: int) -> list[str]:
-        """Return the first ids of a program's shelved rows that follow an id."""
+        """Return the first `most` ids of a program's shelved rows that follow the id `after`."""
 
     def schedules(self) -> list[ScheduleRow]: ...
 
     def limits(self) -> dict[str, LimitSettings]: ...
 
     def starts(self) -> list[Start]:
-        """Return those that may still count against a rate."""
+        """Return the starts of attempts that may still count against a rate."""
 
 
 def listed_job(row: Row) -> jobs_pb2.Job:

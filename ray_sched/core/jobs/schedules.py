@@ -2,7 +2,7 @@
 
 - After an outage, the latest missed time makes one job.
 - A time is skipped, and counted, while the job before it is open.
-- After a start or a step of the clock, the next time is worked out anew, unless one was missed. The clock may
+- After a start or a step of the clock, the next time is computed again, unless one was missed. The clock may
   have been ahead, and the rules of the time zone may have changed.
 - A job's id follows from its schedule and its time, so neither a restart nor a clock that is set back
   makes it twice. The job and the advance of its schedule are in one commit.
@@ -34,7 +34,7 @@ class Schedules:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self.by_name: dict[str, ScheduleRow] = {}
-        """As they are committed, or being committed."""
+        """The schedules, as they are committed or being committed."""
 
     def restore(self) -> None:
         self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
@@ -44,7 +44,7 @@ class Schedules:
                 self.set(row.name, row._replace(last_job=call.id, last_at=at))
 
     def on_step(self, now: float) -> None:
-        """The clock has made a step, or may have before this process began."""
+        """Recompute the next times. Call this at the start, and after each step of the clock."""
         unix_s = self._ledger.unix_s(now)
         for row in [each for each in self.by_name.values() if not 0 < each.next_at <= unix_s]:
             with contextlib.suppress(BadMessageError):  # this machine lacks its time zone

@@ -1,6 +1,6 @@
 """The life of a call, from its acceptance to its end. `owner.py` connects the parts.
 
-A part uses only those below it in this list. To tell one above, it leaves a notice (`notices.py`).
+A part uses only those below it in this list. To reach a part above it, it leaves a notice (`notices.py`).
 
 | part | subject |
 | --- | --- |

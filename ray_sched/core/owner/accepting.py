@@ -1,4 +1,6 @@
-"""New calls: the group checks them, joins them to a call with their key, or adds them to the table."""
+"""Accepts new calls: checks each, and joins it to the call with its idempotency key or adds it to the
+table.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,7 @@ class QueueLimits:
         return max(0, header.max_waiting - queued - self._rules.number.get(own, 0))
 
     def error(self, header: Header, accepted: int) -> QueueFullError:
-        """Return why a call does not fit, after so many of its batch were `accepted`."""
+        """Return why a call does not fit. `accepted` is how many calls of its batch did fit."""
         if header.max_waiting and self._room_of_function(header) <= accepted:
             name = header.name.partition(GENERATED_MARK)[0]
             return QueueFullError(
@@ -133,7 +135,7 @@ class Accepting:
         turn: CallerId,
         inputs: Sequence[Sequence[str]],
     ) -> Refusals:
-        """As `CallOwner.submit`."""
+        """Accept calls, and return the refused ones. See `CallOwner.submit`."""
         known = self._table.calls
         try:
             self._check(header, now)
@@ -186,7 +188,7 @@ class Accepting:
     def _submit_with_inputs(
         self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
     ) -> None:
-        """Raises the reason for a refusal."""
+        """Accept one call that has inputs. Raises RaySchedError to refuse it."""
         self._check_inputs(header, inputs, now)
         is_held = not all(self._table.calls[name].is_over for name in inputs)
         if not self._fitting(header, [arguments], now, is_held=is_held):
@@ -205,7 +207,7 @@ class Accepting:
     # --- check ---
 
     def _check(self, header: Header, now: float) -> None:
-        """Raises RaySchedError."""
+        """Raise RaySchedError if calls with this header must be refused."""
         self._dispatcher.check(header, now)
         for limit in limits_in(header.options) if header.is_followed else ():
             self._rules.limit_named(limit)
@@ -215,7 +217,8 @@ class Accepting:
     def _check_inputs(self, header: Header, inputs: tuple[str, ...], now: float) -> None:
         if len({*inputs}) < len(inputs):
             raise BadMessageError("the inputs of a call have to differ")
-        if header.key and not header.fields.hashes:  # later calls with the key could not be compared
+        # later calls with this idempotency key could not be compared
+        if header.key and not header.fields.hashes:
             raise BadMessageError("a call with inputs and a key needs CallHeader.hashes")
         if header.is_continued and not header.fields.has_futures:
             raise BadMessageError("a call with inputs and a continuation needs CallHeader.has_futures")
@@ -248,7 +251,10 @@ class Accepting:
     # --- join ---
 
     def _join(self, header: Header, id: str, arguments: bytes, now: float) -> bool:
-        """Return whether another call has the key. Its result is that of this call, too."""
+        """Return whether another call has the idempotency key.
+
+        If so, the new call gets that call's result.
+        """
         holder = self._keys.holder(header)
         if holder is None or header.fields.repetition > holder.header.fields.repetition:
             return False
@@ -261,10 +267,10 @@ class Accepting:
         return True
 
     def _make_job(self, call: Call, job: Header, arguments: bytes, now: float) -> None:
-        """A job has the key of an open call, which has to last as long as the job would.
+        """Turn an open call into a job, because a new job has joined it by its idempotency key.
 
-        If the call's arguments are in files of its program, it gets the job's, which are equal. That is not
-        possible if futures are among them: they name other calls.
+        If the call's arguments are in files of its program, it gets the job's arguments, which are equal.
+        That is not possible if futures are among them: they name other calls.
         """
         fields = pb.CallHeader.FromString(call.header.raw)
         fields.options.detached = True
@@ -306,7 +312,7 @@ class Accepting:
     # --- further parts of accepted calls ---
 
     def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
-        """As `CallOwner.replace_arguments`."""
+        """Give a call arguments that need no files of its program. See `CallOwner.replace_arguments`."""
         call = self._table.calls.get(id)
         if call is None or not call.header.has_files or not call.arguments:
             self._given.free_unless_held(header, arguments, call, now)
@@ -328,7 +334,7 @@ class Accepting:
                 self._admission.resume(each, now)
 
     def continue_dag(self, continuation: cb.Continuation, new_id: Callable[[], str], now: float) -> None:
-        """As `CallOwner.continue_dag`."""
+        """Queue the continuation of a DAG that has ended on an original executor."""
         call, id = self._table.calls.get(continuation.id), continuation.id
         result, plan = parse(cb.Value, continuation.result), self._dispatcher.plans.get(continuation.name)
         if call is not None and self._handed_over.take_back(call):

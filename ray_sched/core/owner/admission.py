@@ -64,7 +64,8 @@ class Admission:
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
         try:
-            # A call that is made again goes to the front of its lock, where it must not wait for its inputs.
+            # Skip a call that is made again: it goes to the front of its lock, and must not wait for its
+            # inputs there.
             if call.latest_event != REMAKE:
                 self._rules.join(call, self._inputs_of, now)
             if not self._has_inputs(call, now):
@@ -105,7 +106,7 @@ class Admission:
             self._attempts.on_unsendable(call, error, now)
 
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
-        """Give an open call a header that may belong in another queue."""
+        """Give an open call a new header and arguments, and move it to the queue where it then belongs."""
         was_in_queue = call.queue is not None
         self._dispatcher.waiting.remove(call, for_good=True)
         self._table.rewrite(call, header, arguments, now)
@@ -116,7 +117,7 @@ class Admission:
         return self._inputs.take(call) if call.inputs else ()
 
     def _has_inputs(self, call: Call, now: float) -> bool:
-        """If not, the call is held or has ended. Raises BadMessageError."""
+        """Return whether a call has its inputs. If not, it is held or has ended. Raises BadMessageError."""
         if not call.inputs:
             return True
         whole = self._dag_runs.whole(call)
@@ -131,7 +132,7 @@ class Admission:
         return verdict
 
     def _wait_for_rules(self, call: Call, now: float) -> None:
-        """Raises NoSuchLimitError."""
+        """Hold a call until it gets its lock and its limit. Raises NoSuchLimitError."""
         if call.header.limit:
             self._rules.limit_named(call.header.limit)
         if not isinstance(call.state, NeedsRules):
@@ -145,7 +146,7 @@ class Admission:
         """When `release_due` has something to do."""
         if self._inputs.is_due:
             return -math.inf
-        if not self._table.held.calls:  # pauses, locks and limits have nobody to wake
+        if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at
         return min(self._pauses.due_at, self._rules.due_at, self._pacing.due_at)
 
@@ -168,7 +169,7 @@ class Admission:
                 self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
-        """Admit calls in their order. A limit has no front, so those with one go to its end."""
+        """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
         with_limit = [call for call in calls if call.header.is_ruled]
         others = [call for call in calls if not call.header.is_ruled]
         for call in [*with_limit, *reversed(others)]:

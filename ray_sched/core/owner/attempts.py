@@ -70,12 +70,12 @@ PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 
 
 def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
-    """Return the pause after so many failed attempts."""
+    """Return the pause after this number of failed attempts."""
     return _pause_s(failures, longest_s, rng.random())
 
 
 def chosen_pause_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
-    """The same for a call with that option."""
+    """Return the pause after this number of failed attempts, for a call with `retry_delay_s`."""
     first_s = retry_delay_s[0]
     longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_PAUSE_S, 2 * first_s)
     usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
@@ -107,7 +107,7 @@ def _pause_s(failures: int, longest_s: float, chance: float) -> float:
 
 
 class Attempts:
-    """The calls that these methods get are in no queue, and in no executor's session."""
+    """Ends attempts and calls. A call that is passed in must be in no queue and in no session."""
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class Attempts:
     def fail(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
         """Repeat a call if `kind` and its options allow that, or end it with the error.
 
-        A step is not repeated by itself: its DAG is.
+        A step is never repeated alone: its whole DAG is.
         """
         header = call.header
         if kind == Outcome.MAY_RETRY and not header.is_step:
@@ -223,7 +223,7 @@ class Attempts:
     # --- the call has not started, so no attempt counts ---
 
     def give_back(self, call: Call, now: float) -> None:
-        """Let a call wait again that its executor has not started."""
+        """Queue a call again that its executor has not started."""
         self._table.transition([call], RETURN, now, IN_QUEUE)
         if self.is_unwanted(call):
             self.end_as_cancelled(call, now)
@@ -246,7 +246,7 @@ class Attempts:
             self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
     def ask_for_arguments(self, call: Call, now: float, *, into_message: bool = False) -> None:
-        """A call's executor cannot read its large arguments where they are."""
+        """Handle a call whose executor cannot read its large arguments: ask its program to move them."""
         whole = self._dag_runs.whole(call)
         caller = whole.header.caller
         if isinstance(call.state, Sent) and self._given.may_be_readable(whole, call, now):

@@ -72,7 +72,7 @@ class Cancellations:
             self.cancel(step, scope, now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """End an attempt at an open call, or its wait. Only a call that is not `Queued` may be repeated."""
+        """End an open call's attempt, or its wait, with an error. A `Queued` call must not be repeated."""
         run = self._dag_runs.of_call(call)
         self._waiting.remove(call)
         self._sessions.take_back(call)
@@ -81,14 +81,14 @@ class Cancellations:
             self.stop_steps(run, Cancellation.WAITING, now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
-        """Let a call pause whose run was never sent, unless it has left that run."""
+        """Pause a call whose run was never sent. Do nothing if the call no longer has that run."""
         if self._sessions.take_back(call):
             self._pauses.pause(call, until, now)
             if self._attempts.is_unwanted(call):
                 self._attempts.end_as_cancelled(call, now)
 
     def turn_away(self, call: Call, now: float) -> None:
-        """The group stops. Keep a waiting job from starting, and end any other waiting call."""
+        """Handle a waiting call while the group stops: a job is paused, and any other call ends."""
         run = self._dag_runs.of_call(call)
         if not call.header.is_job:
             self.interrupt(call, Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)

@@ -17,13 +17,13 @@ from ray_sched.wire.codec import parse
 
 
 class DagRuns:
-    """`first_serial` differs from process to process, so that the ids of steps do."""
+    """The open `DagRun`s. `first_serial` differs in each process, so that the ids of steps differ, too."""
 
     def __init__(
         self, table: CallTable, holds: Holds, rules: Rules, notices: Notices, first_serial: int
     ) -> None:
         self.by_name: dict[str, DagRun] = {}
-        """A run stays until its last step has ended, which may be after its call."""
+        """The runs by name. A run stays until its last step has ended, which may be after its call's end."""
         self._table = table
         self._holds = holds
         self._rules = rules
@@ -36,7 +36,7 @@ class DagRuns:
         return self.by_name[position_of(step).run]
 
     def of_call(self, call: Call) -> DagRun | None:
-        """Return the present attempt at a DAG call, if that has steps."""
+        """Return the present attempt at a DAG call, if the attempt has steps."""
         state = call.state
         return self.by_name[f"{call.id}/{state.serial}"] if isinstance(state, RunsSteps) else None
 

@@ -1,7 +1,8 @@
-"""Where are the large arguments of calls, and who needs them?
+"""Tracks where the large arguments of calls are, and who needs them.
 
 A large argument is a value that a program has *given*. The call's message only names it. Its place is a file
-of the program, or the store. Its holder is its call, for as long as that may run: also for a lost result.
+of the program, or the store. Its holder is its call, for as long as the call may run, even if only to make a
+lost result again.
 
 | event | the values |
 | --- | --- |
@@ -9,8 +10,8 @@ of the program, or the store. Its holder is its call, for as long as that may ru
 | it cannot read them there either, or is an original one | go into the message, and leave this table |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
-The table follows from the arguments in the table of calls, so it needs no records in the journal. A job that
-is only a row holds its values through `uses`: the store does not remove them before the row has let go.
+This state follows from the arguments in the table of calls, so it needs no records in the journal. A job that
+is only a row holds its values through `uses`: the store does not remove them while the row needs them.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ class Given:
     """The large arguments of one call."""
 
     keys: frozenset[str]
-    """Of those in the store."""
+    """The store keys of the arguments that are in the store."""
     in_program: bool
-    """Whether some are only in files of the program."""
+    """True if some arguments are only in files of the program."""
     has_missed: set[str] = field(default_factory=set)
-    """The ids of the call or its steps that could not read them once."""
+    """The ids of the call, or of its steps, that have failed once to read the arguments."""
 
 
 def given_in(header: Header, arguments: bytes) -> Given | None:
-    """Return what arguments name. Their executor reports it if they are damaged."""
+    """Return the large values in serialized arguments. Damaged ones are left for the executor to report."""
     values: list[cb.Value] = []
     with contextlib.suppress(BadMessageError):
         values = [
@@ -73,7 +74,7 @@ class GivenValues:
         self._effects = effects
 
     def follow_table(self, now: float) -> None:
-        """Take in the calls whose arguments have come, changed or gone."""
+        """Process the calls whose large arguments were added, changed or removed."""
         changed = self._table.with_files
         while changed:
             self.follow(changed.popitem()[0], now)
@@ -101,8 +102,10 @@ class GivenValues:
         return self.of[call].keys if call is not None and call in self.of else frozenset()
 
     def may_be_readable(self, whole: Call, call: Call, now: float) -> bool:
-        """An executor could not read the arguments of a call, or of a step of `whole`. Return whether they
-        may have moved since the run was sent."""
+        """Return whether large arguments may have moved since a run that could not read them was sent.
+
+        `call` is `whole`, or a step of it.
+        """
         self.follow_table(now)
         if (given := self.of.get(whole)) is None:
             return whole.header.fields.has_replaced_files
@@ -112,7 +115,7 @@ class GivenValues:
         return True
 
     def ask_to_move(self, call: Call, now: float, *, into_message: bool) -> None:
-        """Tell a call's program to put the values into their next place."""
+        """Ask a call's program to move its large arguments: to the store, or else into the message."""
         self.follow_table(now)
         header, given = call.header, self.of.get(call)
         to_store = header.fields.keeps_files and given is not None and given.in_program and not into_message

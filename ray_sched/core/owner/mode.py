@@ -14,16 +14,16 @@ STORE_PAUSE_S: Final = 5.0
 
 @dataclass
 class GroupMode:
-    """Only `Stopping` and `Storing` change it."""
+    """The state of the group as a whole. Only `Stopping` and `Storing` change it."""
 
     is_durable: bool
     """True if jobs outlive the group."""
     is_draining: bool = False
-    """True if only those calls may start that running ones need."""
+    """True while the group stops: only calls that running calls need may start."""
     is_turning_away: bool = False
-    """True until all other calls have left the queue. No call may be sent meanwhile."""
+    """True until the calls that may not start have left the queue. No call may be sent meanwhile."""
     is_store_stuck: bool = False
-    """As `Backlog.is_stuck` at the last heartbeat."""
+    """The value of `Backlog.is_stuck` at the last heartbeat."""
 
     def waits_for_store(self, header: Header) -> bool:
         """Return whether a call must not start now, because its result would pile up with others."""

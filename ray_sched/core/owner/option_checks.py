@@ -11,7 +11,7 @@ MAX_DELAY_S: Final = 100 * 365 * 86_400
 
 
 def check_options(options: pb.CallOptions) -> None:
-    """Raises BadMessageError."""
+    """Raise BadMessageError for options that the group does not take."""
     delay_s, at = options.delay_s, options.at_unix_s
     if (delay_s or at) and not options.detached:
         raise BadMessageError("only a job may have a delay or a time: add the option `detached`")

@@ -1,4 +1,4 @@
-"""The Ingress owns each call from its acceptance until nobody needs its result. This is the way in.
+"""The entry point for all events of calls. The Ingress owns a call until nobody needs its result.
 
 Events come in as methods. They change the table, and add to `effects`. The caller writes `table.records` to
 the journal as one record, and only then carries out the effects and sends its replies.
@@ -55,7 +55,7 @@ class CallOwner:
     """Connects the parts of this folder, and passes their notices on.
 
     `nonce` is a random number of 63 bits for each process. `unix_offset_s` is the Unix time minus the
-    monotonic time, in which all other times are. `shelved_s` is given if a `Ledger` follows the table: it
+    monotonic time. All other times are monotonic. `shelved_s` is given if a `Ledger` follows the table: it
     takes over the jobs that pause for longer.
     """
 
@@ -76,7 +76,7 @@ class CallOwner:
         notices = self._notices
         self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
         self.deployed_options: Mapping[str, bytes] = {}
-        """As `Update.options`."""
+        """The serialized `CallOptions` of each deployed function: see `Update.options`."""
         self.effects = effects = Effects()
         self.rules = rules = Rules()
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
@@ -144,20 +144,22 @@ class CallOwner:
             yield cost
 
     def find(self, name: str) -> Call | None:
-        """Return the call with this id, or the latest one with this key. `Ledger.find` reads rows, too.
+        """Return the call with this id, or the latest one with this idempotency key.
 
-        For an item of a map, this may be the block that has it.
+        For an item of a map, this may be the block that has it. `Ledger.find` also reads rows.
         """
         table = self.table
         return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
 
     def alone(self, call: Call, name: str, now: float) -> Call:
-        """Return what `find` has found for this name. An item of an open block becomes a call of its own."""
+        """Return the call that `find` gave for `name`. An item of an open block becomes a call of its own."""
         return call if call.count == 1 or call.has_ended else self._splitting.take_item(call, name, now)
 
     def new_id(self) -> str:
-        """Return a random UUID (version 4). It depends on the process, too, because `policy.seed` makes the
-        random numbers repeat after a restart."""
+        """Return a random UUID (version 4).
+
+        It also depends on the process, because `policy.seed` makes the random numbers repeat after a restart.
+        """
         digits = (self._rng.getrandbits(128) ^ (self._nonce << 64)).to_bytes(16, "big").hex()
         return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:]}"
 
@@ -189,7 +191,7 @@ class CallOwner:
         return refusals
 
     def _submit_block(self, header: Header, root: str, block: bytes, now: float, turn: CallerId) -> Refusals:
-        """Accept all items or none: an answer for one item tells the client that the group has all."""
+        """Accept all items of a block or none, because a client takes one item's answer to mean all."""
         try:
             items = blocks.items_in(block)
         except BadMessageError as error:
@@ -226,26 +228,26 @@ class CallOwner:
     def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
         """Give a call arguments that need no files of its program. Raises BadMessageError.
 
-        If the call has no use for them, they are read by this `header`, and freed.
+        If the call does not need the arguments, they are parsed with this `header`, and freed.
         """
         self._accepting.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
-        """Cancel a call by its id or key. Returns whether it was waiting."""
+        """Cancel a call by its id or idempotency key. Returns whether it was waiting."""
         call = self.find(name)
         if call is None or call.header.is_step:
             return False
         return self.cancel_record(self.alone(call, name, now), scope, now)
 
     def cancel_record(self, call: Call, scope: pb.Cancellation.Scope, now: float) -> bool:
-        """As `cancel`, for a call or for all items of a block."""
+        """Cancel a call, or all items of a block. Returns whether it was waiting."""
         was_waiting = self._cancellations.cancel(call, scope, now)
         self._pass_on(now)
         return was_waiting
 
     def credit(self, id: str, read: int, now: float) -> None:
-        """The caller of a generator has read so many items."""
+        """Note that the caller of a generator has read `read` items."""
         if (call := self.table.calls.get(id)) is None:
             return
         self.table.drop_items(call, read, now)
@@ -255,7 +257,7 @@ class CallOwner:
     # --- from executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
-        """Take in a status of one of our executors, after `ExecutorTable` has."""
+        """Process a status of one of our executors. `ExecutorTable` must get it first."""
         self._reports.on_status(address, status, now)
         self._pass_on(now)
         if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
@@ -264,7 +266,7 @@ class CallOwner:
             self._pass_on(now)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
-        """An executor of the original protocol has ended a DAG that has a continuation.
+        """Queue the continuation of a DAG that has ended on an original executor.
 
         Raises BadMessageError.
         """
@@ -274,17 +276,17 @@ class CallOwner:
     # --- from the ledger of jobs ---
 
     def admit(self, call: Call, now: float) -> None:
-        """As `Admission.admit`."""
+        """Let a call wait for its inputs, lock, limit and executor. See `Admission.admit`."""
         self._admission.admit(call, now)
         self._pass_on(now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """As `Cancellations.interrupt`."""
+        """End an open call's attempt with an error. See `Cancellations.interrupt`."""
         self._cancellations.interrupt(call, kind, error, answer, now)
         self._pass_on(now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
-        """As `Cancellations.take_back`."""
+        """Pause a call whose run was never sent. See `Cancellations.take_back`."""
         self._cancellations.take_back(call, until, now)
         self._pass_on(now)
 
@@ -295,7 +297,7 @@ class CallOwner:
         return self._admission.due_at
 
     def release_due(self, now: float) -> None:
-        """As `Admission.release_due`."""
+        """Go on with a slice of the held calls that have what they wait for."""
         if self._admission.due_at <= now:
             self._admission.release_due(now)
             self._pass_on(now)
@@ -331,7 +333,9 @@ class CallOwner:
         return self._passing_on(self._restoring.restore(now), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
-        """The last step of a restart, when the table has all open calls."""
+        """Restore the locks and limits. This is the last step of a restart, when the table has all open
+        calls.
+        """
         calls, due_at = self.table.calls.values(), self._accepting.due_at
         self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
 
@@ -340,11 +344,11 @@ class CallOwner:
         return self._passing_on(self._stopping.begin_drain(now), now)
 
     def drain(self, now: float) -> int:
-        """As `begin_drain`, unless that was called. Returns how many calls still run."""
+        """Begin to drain, if that has not begun. Return how many calls still run."""
         finish(self.begin_drain(now))
         return self._stopping.running()
 
     def stop(self, now: float) -> None:
-        """As `Stopping.end_calls`."""
+        """Drain, and then end the remaining calls. See `Stopping.end_calls`."""
         self.drain(now)
         finish(self._passing_on(self._stopping.end_calls(now), now))

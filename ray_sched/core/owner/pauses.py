@@ -14,12 +14,14 @@ from ray_sched.core.slices import SLICE
 
 
 class Pauses:
-    """A job with a pause above `longest_timer_s` gets no timer: the `Ledger` lets it go on."""
+    """The timers of waiting calls. A job with a pause above `longest_timer_s` has none: the `Ledger` resumes
+    it.
+    """
 
     def __init__(self, table: CallTable, longest_timer_s: float) -> None:
         self.longest_timer_s = longest_timer_s
         self.timers: list[tuple[float, int, Call, Paused | NeedsArguments]] = []
-        """A heap. An entry counts while its call is in that state."""
+        """A heap of timers. An entry counts only while its call is in the entry's state."""
         self._table = table
         self._serials = itertools.count()
 
@@ -43,12 +45,12 @@ class Pauses:
         if not isinstance(call.state, Paused) or not call.header.is_job:
             return False
         has_place_in_lock = call.header.lock and call.failures
-        if call.inputs or has_place_in_lock:  # these are only in memory
+        if call.inputs or has_place_in_lock:  # inputs and places in a lock are only in memory
             return False
         return call.state.until - call.changed_at > self.longest_timer_s
 
     def drop_outdated(self) -> None:
-        """Remove the next timers of calls that no longer wait for them. Their time may be years ahead."""
+        """Remove the earliest timers if their calls no longer wait for them. They may be years ahead."""
         timers = self.timers
         for _ in range(min(len(timers), SLICE)):
             _, _, call, state = timers[0]

@@ -1,7 +1,7 @@
 """The options that a release gives the calls of its functions.
 
-A release's options take the place of those that the caller's copy of the source file has, and fill in those
-that the caller has left out. What the caller has chosen for this call stays.
+A release's options replace those that are declared in the caller's copy of the source file, and fill in those
+that the caller has left out. Options that the caller has chosen for this one call stay.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class RunReports:
     # --- executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
-        """As `CallOwner.on_status`."""
+        """Process a status of one of our executors, with the reports in it."""
         session, replaced, ignored = self._sessions.on_status(address, status, now)
         self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
         if replaced is not None:
@@ -82,7 +82,7 @@ class RunReports:
             self._on_gone(session, reason, now)
 
     def _follow_process(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
-        """Take in whether an executor's process is new, leaves, or ends to stop a function."""
+        """Note whether an executor's process is new, is leaving, or is ending in order to stop a function."""
         if status.origin != session.origin or status.is_departing != session.is_departing:
             session.origin, session.is_departing = status.origin, status.is_departing
             self._blobs.on_executor(session, not session.is_departing, now)
@@ -145,7 +145,7 @@ class RunReports:
             self._attempts.succeed(calls, [results[call] for call in calls], now)
 
     def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:
-        """Take the calls out of a session whose runs never started."""
+        """Remove from a session the calls whose runs never started, and return them."""
         missed = []
         for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
             self._splitting.cut_before(session, first, now)
@@ -182,7 +182,7 @@ class RunReports:
             self._attempts.fail(call, kind, outcome.error, outcome.value, now)
 
     def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
-        """The executor cannot read an argument or an input."""
+        """Handle a run whose executor could not read an argument or an input."""
         if self._attempts.is_unwanted(call):
             self._attempts.give_back(call, now)
         elif outcome.kind == pb.Outcome.NOT_SHARED:

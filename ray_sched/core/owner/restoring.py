@@ -60,7 +60,7 @@ class Restoring:
         self._admission = admission
 
     def restore(self, now: float) -> Work[None]:
-        """As `CallOwner.restore`."""
+        """Rebuild the state of all parts from the table, in slices. See `CallOwner.restore`."""
         calls = [*self._table.calls.values()]
         for restore in self._indexes, self._steps, self._executors, self._inputs_and_blobs, self._answers:
             yield from restore(calls, now)
@@ -78,7 +78,7 @@ class Restoring:
             yield 1
 
     def _steps(self, calls: list[Call], now: float) -> Work[None]:
-        """Give the DAGs their steps, in the order in which these have ended."""
+        """Give the DAGs their steps, in the order in which the steps have ended."""
         steps = [call for call in calls if call.header.is_step]
         for step in sorted(steps, key=lambda step: step.changed_at if step.has_ended else now):
             run = self._dag_runs.by_name.get(position_of(step).run)
@@ -93,7 +93,7 @@ class Restoring:
             yield 1
 
     def _forget_step(self, step: Call, now: float) -> None:
-        """The step's DAG has ended, and does not need it."""
+        """Remove a step whose DAG has ended."""
         if not step.has_ended:
             self._table.transition([step], END, now, Ended(Outcome.CANCELLED))
         self._table.transition([step], FORGET, now, GONE)
@@ -130,7 +130,7 @@ class Restoring:
                 self._admission.admit(call, now)
             case NeedsInputs():
                 self._inputs.due.append(call)
-            case NeedsArguments():  # its next run makes the client be asked again
+            case NeedsArguments():  # after its next run, the client is asked again
                 self._pauses.pause(call, now, now)
             case Paused(until) if call.header.is_job:
                 self._pauses.pause(call, until, now)

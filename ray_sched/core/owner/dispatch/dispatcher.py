@@ -1,4 +1,4 @@
-"""Which queued calls go to which executor, and when?
+"""Decides which queued calls go to which executor, and when.
 
 Calls wait in `calls/queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one
 header that follow each other go together, as many as fit. `placement/original_executors.py` says which calls
@@ -56,14 +56,16 @@ from ray_sched.wire import kinds
 from ray_sched.wire.codec import advised, parse
 
 NO_EXECUTOR_S: Final = 60.0
-"""Time that calls wait while no executor is known that could run them, and no further one is going to start:
-it may be restarting."""
+"""How long calls wait if no known executor can run them, and no further one is going to start.
+
+They wait at all because an executor may be restarting.
+"""
 PIN_PAUSE_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
 NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
 MAX_RUNS_AT_ONCE: Final = 200
-"""Messages that are sent before the Ingress looks at its ports again."""
+"""The most messages that are sent before the Ingress reads its ports again."""
 
 
 class Dispatcher:
@@ -90,7 +92,7 @@ class Dispatcher:
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.traits: dict[str, Traits] = {}
-        """Of the public functions."""
+        """The traits of the public functions."""
         self.to_add = ToAdd()
         self.sent = 0
         """How many calls were sent."""
@@ -127,7 +129,8 @@ class Dispatcher:
     def check(self, header: Header, now: float) -> None:
         """Raise BadMessageError if a new call would go to original executors, and lose a guarantee there.
 
-        Raise UnknownInputError if it can go there once its client has put values in the places of futures.
+        Raise UnknownInputError if the call can go there only after its client has replaced its futures with
+        values.
         """
         if not self._originals.are_known:
             return
@@ -174,12 +177,13 @@ class Dispatcher:
         first: bool = False,
         again: bool = False,
     ) -> None:
-        """Let `Queued` calls with one header wait, `first` before all others of their function.
+        """Put `Queued` calls with one header into their queue. With `first`, they go to its front.
 
-        Raises RaySchedError if none of them can run, and has then changed nothing. Only a call that `is_new`
-        is refused for a lack of executors, and a continuation. A DAG call that is placed `again` was meant
-        for our executors, and waits until they are back. Give it calls of DAGs, and calls with inputs, one by
-        one.
+        Pass DAG calls, and calls with inputs, one at a time. A DAG call that is placed `again` was meant for
+        our executors, and waits until they are back.
+
+        Raises RaySchedError if none of the calls can run, and has then changed nothing. Only a call that
+        `is_new`, or a continuation, is refused for a lack of executors.
         """
         call, header = calls[0], calls[0].header
         if header.is_dag:
@@ -198,8 +202,11 @@ class Dispatcher:
         self.waiting.add(queue, calls, first)
 
     def _is_chain_for_ours(self, call: Call, plan: Plan, is_new: bool, again: bool, now: float) -> bool:
-        """Return True if one of our executors will run a whole DAG. Otherwise hand the call over, begin
-        its steps, or let it wait until it is clear which of these it needs."""
+        """Return True if one of our executors will run a whole DAG.
+
+        Otherwise hand the call over, begin its steps, or let it wait until it is clear which of the two it
+        needs.
+        """
         if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
             _check_functions(plan, call.arguments)
         if self._originals.get_dag(call, plan, again, now) and self._hand_over_dag(plan, call, now):
@@ -245,7 +252,7 @@ class Dispatcher:
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:
             to_add = self.to_add[queue.kind]
-            # Further executors do not help a function that is not pinned, although there are some.
+            # If there are executors and the function is pinned on none, further executors do not help.
             lacks_pin = _is_pinned(queue) and bool(self._executors.reporting[queue.kind])
             if lacks_pin:
                 to_add = NO_PIN
@@ -286,13 +293,16 @@ class Dispatcher:
         )
 
     def _may_come(self, kind: str, now: float) -> bool:
-        """Return whether executors start by themselves, or have all ended a short time ago: they usually
-        restart."""
+        """Return whether an executor of this kind may still come.
+
+        That is so if executors start by themselves, or if one has reported lately: it usually restarts.
+        """
         return not self.to_add[kind] or now - self._executors.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
 
     def _check_may_wait(self, name: str, kind: str, now: float) -> None:
-        """Raise NoResourcesError if no known executor could run a function, or if the policy's limits leave
-        none."""
+        """Raise NoResourcesError if no known executor can run a function, or the policy's limits leave
+        none.
+        """
         if self._executors.free[kind].available.items:
             return
         able = self._executors.for_one_shots(kind)
@@ -343,7 +353,7 @@ class Dispatcher:
                 self._notices.append(Unsendable(call, error))
 
     def _next_with_room(self) -> tuple[CallQueue, Call, Executor | None] | None:
-        """Return the call whose turn it is with its queue, and the executor if there is no choice."""
+        """Return the queue and the call whose turn it is, and the executor if only one can take the call."""
         executors, lanes = self._executors, self.waiting.lanes
         for kind, (for_any, ours) in lanes.items():
             has_room = executors.room[kind].available.items
@@ -411,7 +421,7 @@ class Dispatcher:
             self._hand_over_call(queue, call, executor, now)
             return True
         is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
-        if is_producer:  # it fills the executor, or a slow round trip would let many pass unchecked
+        if is_producer:  # a producer fills the executor, or a slow round trip would let many pass unchecked
             is_alone, run_us = True, max(run_us, executors.room_us(executor))
         most = 1 if is_alone else self._most_for(executor, call, run_us, now)
         calls = self.waiting.take(queue, call, most)
@@ -457,7 +467,7 @@ class Dispatcher:
         return reserve.executor if reserve.has_room else None
 
     def _request_of(self, call: Call, function: str, kind: str) -> Request:
-        """Return what the policy gets. On a single machine all executors are as near to the data."""
+        """Return the request for the policy. With one machine, it needs no references to data."""
         room = self._executors.room[kind]
         if len((room if room.available.items else self._executors.free[kind]).by_ip) <= 1:
             return _without_references(function)
@@ -474,7 +484,10 @@ class Dispatcher:
         self, calls: list[Call], functions: tuple[str, ...], executor: Executor, now: float,
         pin: str = "", is_batch: bool = False,
     ) -> None:  # fmt: skip
-        """The calls have one header, unless they are a batch."""
+        """Send calls to one of our executors in one message.
+
+        They have one header, unless they are a batch.
+        """
         header, session = calls[0].header, self._sessions.by_address[executor.address]
         message = self._messages.own_part(calls, executor.ip, is_batch, now)
         codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])

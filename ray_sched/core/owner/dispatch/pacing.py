@@ -1,15 +1,15 @@
-"""A producer waits while its result would only join a backlog of unread ones.
+"""Holds back calls that produce large results while such results pile up unread.
 
 A *producer* is a call without large inputs that other calls wait for, and whose function has made a large
-result. A *backlog* is the large results that wait behind a running call: for the steps that follow it one
-after the other, or for further calls of its function. A producer waits if a full backlog is in front of one
-of its next consumers.
+result. A *backlog* is a set of large results that wait behind a running call, the *reader*. They wait for the
+calls that follow the reader one after the other, or for further calls of its function. A producer waits if a
+full backlog is in front of one of its next consumers.
 
 A program makes a call before its consumers. So while a client has a full backlog, its new calls that may be
 producers are *early*: they wait a moment for their consumers to arrive.
 
-This cannot stop a graph, because a backlog needs no further producer, and ends with its running call. These
-cause no backlog:
+This cannot stop a graph, because a backlog needs no further producer, and ends with its running call. The
+following cause no backlog:
 
 - a consumer that lacks parts which have not started, or a future without a consumer;
 - consumers that wait for a time, a limit, a lock or an executor, while none of them runs;
@@ -39,17 +39,17 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 
 RESULTS_PER_EXECUTOR: Final = 1
 SPARE_RESULTS: Final = 2
-"""A full backlog has at least so many results, however large they are. Otherwise its readers would idle."""
+"""A full backlog has at least this many results beyond those for the executors, so that no reader idles."""
 NEXT_CONSUMERS: Final = 6
-"""So many of the calls that follow a producer are looked at. Those further on join it with unrelated work."""
+"""How many of the calls after a producer are checked. Later calls join it with unrelated work."""
 MAX_FOLLOWED: Final = 2000
-"""Dependencies that one search follows."""
+"""The most dependencies that one search follows."""
 EARLY_S: Final = 0.05
 """The age up to which a call is early."""
 PATIENCE_S: Final = 30.0
-"""The least time after which a running call takes unusually long."""
+"""A running call counts as unusually long only after this time or more."""
 UNBLOCKED_S: Final = 5.0
-"""After this time without a backlog, all producers of a line are queued, so that a cluster grows for them."""
+"""After this time without a backlog, all producers of a line are queued, so that a cluster can grow."""
 
 Function = tuple[CallerId, str]
 """A function, as one client calls it."""
@@ -57,7 +57,7 @@ Function = tuple[CallerId, str]
 
 class Unread(NamedTuple):
     reader: Call
-    """The running call behind which it waits."""
+    """The running call behind which the results wait."""
     results: int = 0
     size: int = 0
 
@@ -102,7 +102,7 @@ class Pacing:
         self._places: dict[Call, tuple[ProducerLine, list[Call | Function]]] = {}
         """The line of each producer, and its keys in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
-        """The line in front of a consumer or a function, and the last producer that has joined it so."""
+        """The line in front of each consumer or function, with the last producer that has joined it there."""
         self._early: dict[CallerId, EarlyCalls] = {}
         self._ready: dict[Function, dict[Call, None]] = {}
         """Calls that have got their large inputs. Some may have started since."""
@@ -110,7 +110,7 @@ class Pacing:
     # --- does a call wait? ---
 
     def on_ready(self, call: Call) -> None:
-        """A call has its inputs."""
+        """Note that a call has its inputs."""
         if self._blobs.of and any(self._large_inputs(call)):
             self._ready.setdefault(_function_of(call), {})[call] = None
 
@@ -125,7 +125,10 @@ class Pacing:
         return bool(self._inputs.waiters_of(call)) and self._may_be_producer(call)
 
     def _may_be_producer(self, call: Call) -> bool:
-        """Calls that a running function or another program may wait for are no producers."""
+        """Return whether a call can be a producer.
+
+        A call that a function or another program awaits cannot.
+        """
         header = call.header
         if not self._blobs.has_made_one(header):
             return False
@@ -133,7 +136,7 @@ class Pacing:
         return not is_awaited and not any(self._large_inputs(call))
 
     def hold(self, call: Call, waiting: WaitingCalls, now: float) -> bool:
-        """Take a call that `needs_check` out of its queue if it has to wait, and return whether it has."""
+        """Take a call that `needs_check` out of its queue if it has to wait. Return whether it waits."""
         line, _ = self._places.get(call, (None, None))
         if line is None:
             has_had_its_turn = call.sent_at() is not None
@@ -148,7 +151,10 @@ class Pacing:
         return True
 
     def _begin_to_wait(self, call: Call, now: float) -> bool:
-        """Put a call into a line or among the early ones, if it has to wait. It overtakes no early one."""
+        """Put a call into a line or among the early calls, if it has to wait. Return whether it waits.
+
+        A new call does not overtake an early one.
+        """
         until, early = call.came_at + EARLY_S, self._early.get(call.turn)
         if now >= until:
             return self._join_line(call, now)
@@ -178,8 +184,11 @@ class Pacing:
         return True
 
     def _key_of_line_before(self, consumers: list[Call]) -> Call | Function | None:
-        """A consumer that came after the last producer had joined its line has no key. One of the calls that
-        it waits for has."""
+        """Return the entry of `_line_before` for the line in front of these consumers, if there is one.
+
+        A consumer that came after the line's last producer has no entry. But a call that it waits for has
+        one.
+        """
         if not self._line_before:
             return None
         own = (key for each in consumers for key in (each, _function_of(each)))
@@ -221,8 +230,10 @@ class Pacing:
         return next(filter(self._is_full, backlogs), None)
 
     def _backlogs_in_steps(self, running: list[Call]) -> dict[Call, Unread]:
-        """Follow the graph as far as it gets without a further producer. Return the largest backlog on a way
-        to each call that this reaches."""
+        """Follow the graph as far as it gets without a further producer.
+
+        Return, for each call that this reaches, the largest backlog on a path to it.
+        """
         backlogs: dict[Call, Unread] = {}
         missing: dict[Call, int] = {}
         counted: set[Blob] = set()

@@ -26,7 +26,7 @@ class Splitting:
         self._sessions = sessions
 
     def shorten(self, call: Call, most: int, now: float) -> None:
-        """Leave an open block with at most so many items. Its other items follow it as further blocks."""
+        """Cut an open block down to `most` items. Its other items follow it as further blocks."""
         if call.count > most:
             self._split(call, [most, *_doubling(most, call.count - most)], now)
 
@@ -60,7 +60,7 @@ class Splitting:
         return call
 
     def cut_before(self, session: ExecutorSession, run: int, now: float) -> None:
-        """Let a block begin with this run, if it is within one."""
+        """Split the block that contains this run, so that a block begins with the run."""
         if run in session.calls:
             return
         for first, call in session.calls.items():
