@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 T = TypeVar("T")
 
 SLICE: Final = 500
-"""Calls in one slice. They take a few milliseconds."""
+"""The number of calls in one slice. They take a few milliseconds."""
 
 Work = Generator[int, None, T]
 
@@ -43,7 +43,7 @@ class _Begun(NamedTuple):
 
 
 class LongWork:
-    """The work that has begun and not ended. It takes turns."""
+    """The pieces of work that have begun and not ended. They take turns."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -60,7 +60,7 @@ class LongWork:
         on_done: Callable[[T], object] = lambda result: None,
         on_error: Callable[[Exception], object] = _raise,
     ) -> None:
-        """Do the first slice of some work. One of the two functions is called at its end."""
+        """Do the first slice of some work. `on_done` or `on_error` is called when the work ends."""
         self._do_slice(_Begun(work, on_done, on_error), now)
 
     def go_on(self, now: float) -> None:

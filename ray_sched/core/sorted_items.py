@@ -22,7 +22,7 @@ class SortedItems(Generic[T]):
 
     def __init__(self) -> None:
         self._runs: list[list[T]] = []
-        """Sorted lists, in order. None is empty."""
+        """Sorted lists, in order. No list is empty."""
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._runs)

@@ -1,4 +1,4 @@
-"""What the way of results to the store means for calls.
+"""Handles the calls whose results are lost on their way to the store, or pile up before it.
 
 | if | then |
 | --- | --- |
@@ -41,7 +41,7 @@ class Storing:
         self._attempts = attempts
 
     def end_writes(self, now: float) -> None:
-        """Take in the ends of the writes that machines were told to make."""
+        """Process the outcomes of the writes that machines were ordered to make."""
         while self._blobs.written:
             write, error, is_lost = self._blobs.written.popleft()
             call = write.call
@@ -61,7 +61,7 @@ class Storing:
         )
 
     def tick(self, now: float) -> None:
-        """Take the calls out of the queue that have to wait for the store. `Admission` keeps them out."""
+        """Pause the queued calls that have to wait for the store. `Admission` keeps them out of the queue."""
         mode, was_stuck = self._mode, self._mode.is_store_stuck
         mode.is_store_stuck = self._results.backlog.is_stuck(now)
         if was_stuck or not mode.is_store_stuck:

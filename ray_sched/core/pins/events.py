@@ -86,8 +86,7 @@ def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) 
 
 
 def parse_answer_name(name: str) -> tuple[Address | None, str]:
-    """Read `ip:tid/function`, by which our executors name themselves in answers; (None, "") for anything
-    else."""
+    """Parse `ip:tid/function`, the name in our executors' answers. Return (None, "") for anything else."""
     executor, slash, function = name.partition("/")
     ip, colon, tid = executor.rpartition(":")
     if not (slash and colon and ip and tid.isascii() and tid.isdigit()):

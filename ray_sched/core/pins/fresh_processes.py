@@ -1,12 +1,12 @@
 """Finds a fresh process for the pins and calls that executors refuse.
 
 A process that has run a `setup` refuses whatever needs another copy of that project's modules (see
-`executor/code/program_modules.py`). Other executors get such work. Besides:
+`executor/code/program_modules.py`). Other executors get such work. In addition:
 
 1. An executor that refuses, and holds no pin that would be lost, restarts.
 2. If all executors of the kind refuse, a further one starts.
-3. If there is no room for it, one that holds pins restarts, but only for waiting calls, a new DAG, or a new
-   version of a function. Its pins have had a turn of at least `TURN_S` by then.
+3. If there is no room for a further executor, one that holds pins restarts. This happens only for waiting
+   calls, a new DAG, or a new version of a function, and only after its pins have served for `TURN_S`.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ from ray_sched.core.placement.replicas import Refusal, ReplicasWanted
 
 TURN_S: Final = 3.0
 END_S: Final = 10.0
-"""Refused work waits so long for a process that was asked to end. That first finishes its running calls."""
+"""How long refused work waits for a process that was asked to end. It first finishes its running calls."""
 ASK_AGAIN_S: Final = 60.0
-"""The request to restart may have been lost."""
+"""Time after which an executor may be asked to restart again, because the request may have been lost."""
 
 
 class FreshProcesses:
-    """`would_be_lost` says whether a pin keeps its executor from ending. `capacity` is as for `Placement`."""
+    """Decides which executor restarts, and which kinds need a further executor.
+
+    `would_be_lost` says whether a pin keeps its executor from ending. `capacity` is as for `Placement`.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,7 @@ class FreshProcesses:
         self.further: frozenset[str] = frozenset()
         """The kinds that need one more executor than they have."""
         self.full: Collection[str] = ()
-        """The kinds that have no room for it."""
+        """The kinds that have no room for a further executor."""
         self._pins = pins
         self._executors = executors
         self._capacity = capacity
@@ -67,7 +70,7 @@ class FreshProcesses:
         return {address for address, at in self._asked_at.items() if now - at < END_S}
 
     def decide(self, wanted: ReplicasWanted, returning: Collection[Address], now: float) -> None:
-        """Restart an executor, or set `further`. `returning` are those that Ray restarts now."""
+        """Restart an executor, or set `further`. `returning` has the executors that Ray is restarting."""
         of_pins = [self._refusal_of(pin, wanted) for pin in self._pins.of(WANTED, SENT) if pin.refused]
         further = set()
         for refusal in (*wanted.refused, *of_pins):
@@ -118,7 +121,9 @@ class FreshProcesses:
 
 
 def _loss(pins: Iterable[TrackedPin], needed: str) -> tuple[int, int]:
-    """Return how many of the pins have state that no `setup` brings back, and how many are of other functions
-    than the needed one."""
+    """Return what a restart would cost: two counts of the pins of other functions than the `needed` one.
+
+    The first counts the pins whose state no `setup` brings back. The second counts all of them.
+    """
     others = [pin for pin in pins if function_of_pin(pin.function) != (function_of_pin(needed) or needed)]
     return sum(pin.dag != SETUP for pin in others), len(others)

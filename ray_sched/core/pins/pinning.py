@@ -1,20 +1,21 @@
 """Pins the functions of DAGs on executors: all functions of a new DAG, or none.
 
-What happens to a pin that is
+What happens to a pin that is:
 
-- refused: its executor rejects it, or does not answer in time. Another executor gets the
-  pin (`_replace`), each one once. If none is left (`_place`), a new DAG waits while executors may start, else
-  it is given up with all of its pins; an existing DAG tries again after `RETRY_S`.
+- refused: its executor rejects it, or does not answer in time. Another executor gets the pin (`_replace`),
+  and each executor is tried once. If none is left (`_place`), an existing DAG tries again after `RETRY_S`. A
+  new DAG waits while executors may start; otherwise it is given up with all of its pins.
 - lost: its executor is gone, or restarted without the function. It is replaced in the same way, as long as
   its DAG exists. Lost pins get free executors before new DAGs do.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
-Functions with `setup` have pins, too. The Ingress says how many (`want`). Their time to answer does not pass
-while their executor runs a `setup`. A pin that needs a fresh process waits for one (`fresh_processes.py`).
+Functions with `setup` have pins, too. The Ingress says how many (`want`). The time-out of such a pin does not
+run while its executor runs a `setup`. A pin that needs a fresh process waits for one (`fresh_processes.py`).
 
-Our executors name themselves and the function when they answer a pin. The original ones do not, but they
-send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
-rejected as functions are missing in statuses, it was those. Answers and statuses can overtake each other.
+Our executors name themselves and the function when they answer a pin. The original ones do not, but they send
+a status after each pin. If it names the function, they have accepted the pin. If as many pins were rejected
+as functions are missing in statuses, these functions' pins are the rejected ones. Answers and statuses can
+overtake each other.
 """
 
 from __future__ import annotations
@@ -54,16 +55,18 @@ REPAIR_DELAY_S: Final = 0.05
 """When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
 RETRY_S: Final = 1.0
 RETURN_S: Final = 5.0
-"""How long pins that find no executor wait for one that Ray restarts."""
+"""How long pins that find no executor wait for an executor that Ray restarts."""
 RESTART_S: Final = 30.0
-"""The same for one that has restarted for them."""
+"""How long pins wait for an executor that was asked to restart for them."""
 REPORT_S: Final = 15.0
-"""After a restart, a function is not pinned anew for this long while an executor that had it is silent."""
+"""After a restart, how long a function waits for a silent executor that had it, before it is pinned again."""
 
 
 class Pinning:
-    """Takes events and returns effects. The table of executors has to get each event first. A status may
-    be older than an unpin for `settle_s`."""
+    """Takes events and returns effects. The table of executors has to get each event first.
+
+    For `settle_s` after an unpin, a status that arrives may be older than that unpin.
+    """
 
     def __init__(
         self,
@@ -87,7 +90,7 @@ class Pinning:
         self._recalled: dict[Address, float] = {}
         """Silent executors that had pins before a restart, and until when pins wait for them."""
         self._rejections = 0
-        """Answers without a name that reject a pin, and whose pin is not known yet."""
+        """The number of nameless answers that reject a pin, and whose pin is not known yet."""
         self._creations: dict[str, Creation] = {}
         self._transactions = 0
         self._changed_at: dict[str, float] = {}
@@ -95,7 +98,7 @@ class Pinning:
         self._listed_at = float("-inf")
         self._knows_dags = True
         self.to_add = ToAdd()
-        """As `Dispatcher.to_add`."""
+        """By kind, what the user has to do for further executors: see `ToAdd`."""
         self._returning: dict[Address, float] = {}
         """Executors that Ray restarts, and until when pins wait for them."""
         self._last_tick: float | None = None
@@ -117,8 +120,11 @@ class Pinning:
         return missing
 
     def needed(self) -> Needed:
-        """Return how many executors of each kind the pins need. Where an executor holds any number
-        of functions, only new DAGs need one: calls of the others can run anywhere."""
+        """Return how many executors of each kind the pins need.
+
+        If an executor may hold any number of functions, only new DAGs need an executor. The calls of other
+        DAGs can run anywhere.
+        """
         needed = {**self._needed_by_dags()}
         for (_, kind), number in self._replicas.numbers.items():
             needed[kind] = max(number, needed.get(kind, 0))
@@ -137,7 +143,7 @@ class Pinning:
         return {kind: -(-pins // self._capacity) for kind, pins in number.items()}
 
     def holders(self) -> set[Address]:
-        """Return the executors that must not leave: their pins would be lost, or the state of these."""
+        """Return the executors that must not leave, because their pins or the pins' state would be lost."""
         return {pin.address for pin in self._pins.of(*PLACED) if self._would_be_lost(pin)}
 
     def _would_be_lost(self, pin: TrackedPin) -> bool:
@@ -182,7 +188,7 @@ class Pinning:
         return self._advance(now)
 
     def release(self, dag: str, now: float, unused: Iterable[str] = ()) -> list[Effect]:
-        """The DAG was deleted: unpin its functions where no other DAG has them.
+        """Unpin the functions of a deleted DAG, where no other DAG has them.
 
         No DAG of any scheduler has the `unused` functions now. They are also unpinned where others have put
         them, as a management node does with replicas.
@@ -197,8 +203,10 @@ class Pinning:
         return self._advance(now)
 
     def recall(self, sent: Iterable[tuple[Address, str]], now: float) -> None:
-        """Begin after a restart with the functions that executors were sent before it, and wait for
-        `reconcile`."""
+        """Restore, after a restart, which functions were sent to executors.
+
+        Pins then wait for `reconcile`.
+        """
         self._knows_dags = self._leftovers.knows_replicas = False
         for address, function in sent:
             self._pins.add_lost(address, function, now)
@@ -207,8 +215,10 @@ class Pinning:
     def reconcile(
         self, dags: dict[str, list[PinRequest]], creating: Iterable[str], as_of: float, now: float
     ) -> list[Effect]:
-        """Correct the pins by a list of all DAGs, which makes up for lost messages. What changed after
-        `as_of` is left alone."""
+        """Correct the pins by a list of all DAGs, which makes up for lost messages.
+
+        DAGs that changed after `as_of` are left alone.
+        """
         if as_of < self._listed_at:
             return []
         self._listed_at = as_of
@@ -244,8 +254,11 @@ class Pinning:
     # --- what executors and Ray answer ---
 
     def on_answer(self, success: bool, name: str, now: float, *, is_refused: bool = False) -> list[Effect]:
-        """An executor answered a pin. `name` is `ip:tid/function` if it names itself. A pin that `is_refused`
-        needs a fresh process."""
+        """Process an executor's answer to a pin.
+
+        `name` is `ip:tid/function` if the executor names itself. A pin that `is_refused` needs a fresh
+        process.
+        """
         address, function = parse_answer_name(name)
         if address is None:
             self._rejections += not success
@@ -275,7 +288,7 @@ class Pinning:
         return self._advance(now)
 
     def _await_statuses(self) -> list[TrackedPin]:
-        """Return the pins in flight that a status decides."""
+        """Return the pins in flight whose outcome only a status can show."""
         return [pin for pin in self._pins.of(SENT, CANCELLED) if not self._pins.is_ours(pin.address)]
 
     def _accepted(self, pin: TrackedPin, now: float) -> None:
@@ -295,7 +308,8 @@ class Pinning:
             for pin in missing:
                 pin.rejected = True
                 self._replace(pin, now)
-                self._leftovers.lose(pin, now, "rejected it")  # or another one did, and this one accepts
+                # Lost, not ended: the rejection may have come from another executor.
+                self._leftovers.lose(pin, now, "rejected it")
 
     # --- what happens to executors ---
 
@@ -320,13 +334,13 @@ class Pinning:
         return self._advance(now)
 
     def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
-        """An executor left, died, or is silent. `returns`: Ray restarts it."""
+        """Handle an executor that has left, died, or is silent. `returns` is true if Ray restarts it."""
         if self.fresh.on_gone(address, now):
             self._returning[address] = now + RESTART_S
         elif returns:
             self._returning.setdefault(address, now + RETURN_S)
         self._recalled.pop(address, None)
-        # The Ingress may have sent these before it knew of the end.
+        # The Ingress may have sent these refusals before it knew that the executor had ended.
         refused = [each for each in self._replicas.refused if address not in each.by]
         self._replicas = self._replicas._replace(refused=tuple(refused))
         self._pins.named.discard(address)
@@ -338,7 +352,7 @@ class Pinning:
         return self._advance(now)
 
     def on_actor(self, address: Address) -> None:
-        """An executor is an actor of Ray, so it is one of ours."""
+        """Note that an executor is a Ray actor, and so one of ours."""
         self._pins.actors.add(address)
 
     def on_actor_gone(self, address: Address) -> None:
@@ -354,7 +368,7 @@ class Pinning:
         for pin in self._pins.of(SENT, CANCELLED, LEAVING):
             if gap_s > MAX_PAUSE_S:  # this process stood still, and answers may be waiting for it
                 pin.due += gap_s
-            elif now >= pin.due and pin.state is not ENDED:  # the one before may have ended it
+            elif now >= pin.due and pin.state is not ENDED:  # an earlier pin of this loop may have ended it
                 self._overdue(pin, now)
         return self._advance(now)
 
@@ -365,7 +379,7 @@ class Pinning:
             self._leftovers.lose(pin, now)
             self._executors.assume_free(pin.address)
         else:
-            self._pins.named.discard(pin.address)  # another one may have given its name
+            self._pins.named.discard(pin.address)  # another executor may have answered with this name
             if pin.state is SENT:
                 self._pins.move(pin, CANCELLED, now, "did not answer in time")
             self._leftovers.lose(pin, now)
@@ -373,7 +387,7 @@ class Pinning:
     # --- from one executor to the next ---
 
     def _replace(self, pin: TrackedPin, now: float) -> None:
-        """If a DAG needs the pin, which its executor refuses or has lost, add one for another executor."""
+        """Add a replacement for a pin that its executor has refused or lost, if a DAG needs it."""
         if pin.state not in NEEDED:
             return
         if pin.state is not HELD or pin.creation:
@@ -382,8 +396,10 @@ class Pinning:
             self._pins.add(TrackedPin(pin.dag, pin.request, due=now + REPAIR_DELAY_S))
 
     def _advance(self, now: float) -> list[Effect]:
-        """Place pins, and end creations; returns the effects of the whole event. Lost pins come first, then
-        those that may need an executor for themselves."""
+        """Place pins and end creations. Return the effects of the whole event.
+
+        Lost pins come first, then pins that may need an executor for themselves.
+        """
         self._find_rejected(now)
         if self._knows_dags:
             self.fresh.decide(self._replicas, self._returning, now)
@@ -402,8 +418,10 @@ class Pinning:
         return self._pins.take_effects()
 
     def _may_begin(self, dag: str) -> bool:
-        """Return False while a new DAG has to wait until executors have started for all of its pins. Two DAGs
-        that take a part each would wait for each other."""
+        """Return False while a new DAG has to wait until executors have started for all of its pins.
+
+        Otherwise two DAGs could each take some executors, and wait for each other.
+        """
         pins = self._pins.of(dag)
         if not self._capacity or any(pin.state is not WANTED for pin in pins):
             return True
@@ -484,7 +502,7 @@ class Pinning:
             self.history.note(now, (dag, *(pin.function for pin in pins)), what, *facts)
 
     def _end(self, pin: TrackedPin, now: float) -> None:
-        """No DAG needs the pin any more."""
+        """End a pin that no DAG needs any more."""
         if pin.state is HELD:
             self._leftovers.unpin(pin, now)
         else:

@@ -7,7 +7,8 @@
   the one with the most room.
 - Executors of the original Cloudburst restart after an unpin message, which takes seconds. So
   others come first.
-- Those that hold several functions end if one of them takes batches. So such a function is alone there.
+- An original executor that holds several functions ends if one of them takes batches. So such a function gets
+  an original executor for itself.
 - A function with `setup` goes to the one of our executors that has the fewest such functions, to an idle one
   if possible. It needs no room: the limit of pins is for the functions of DAGs.
 """
@@ -27,8 +28,10 @@ from ray_sched.wire import kinds
 
 
 class Placement:
-    """Reads the pins and the executors, and changes neither. `capacity`: pins of an executor; 0: any
-    number."""
+    """Chooses executors for pins. It reads the pins and the executors, and changes neither.
+
+    `capacity` is how many pins an executor can hold; 0 for any number.
+    """
 
     def __init__(self, pins: PinTable, executors: ExecutorTable, rng: Rng, capacity: int) -> None:
         self._pins = pins
@@ -53,8 +56,10 @@ class Placement:
     def choose_for_setup(
         self, pin: TrackedPin, busy: Collection[Address], returning: Collection[Address]
     ) -> Executor | None:
-        """Return an executor for a function with `setup`. Return None if there is none, or if it is better to
-        wait for one that is `returning`."""
+        """Return an executor for a function with `setup`.
+
+        Return None if there is none, or if it is better to wait for one that is `returning`.
+        """
         ranks = {
             executor: (self._setups_at(address), address in busy, len(executor.functions))
             for address, executor in self._executors.executors.items()
@@ -115,7 +120,7 @@ class Placement:
         if not is_ours and self._mixes_batches(pin, executor, placed):
             return False
         if self._capacity:
-            # Our executors have room for so many pins, the original ones for so many functions.
+            # The capacity counts pins on our executors, and functions on original ones.
             if is_ours and len(placed) >= self._capacity:
                 return False
             if len(self._functions_at(executor) - {function}) >= self._capacity:
@@ -176,7 +181,10 @@ class Placement:
 
 
 def _conflicts(pin: TrackedPin, placed: Iterable[TrackedPin]) -> bool:
-    """A second replica for the same DAG would be none; an answer to two pins would be ambiguous."""
+    """Return whether an executor's pins rule out a further pin of the same function.
+
+    A DAG gains nothing from two replicas on one executor, and an answer to two open pins would be ambiguous.
+    """
     return any(
         other.function == pin.function and (other.dag == pin.dag or other.state in (SENT, CANCELLED))
         for other in placed

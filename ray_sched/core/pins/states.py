@@ -38,11 +38,11 @@ TRANSITIONS: Final = {
     ENDED: set[PinState](),
 }
 NEEDED: Final = frozenset({WANTED, SENT, HELD})
-"""A DAG needs the pin."""
+"""The states in which a DAG needs the pin."""
 PLACED: Final = frozenset({SENT, HELD, CANCELLED})
-"""The pin takes room on its executor."""
+"""The states in which the pin takes room on its executor."""
 LEFT_OVER: Final = frozenset({LEAVING, LOST})
-"""The executor may have the function, though no DAG needs it there."""
+"""The states in which the executor may have the function, though no DAG needs it there."""
 
 NOWHERE: Final[Address] = ("", 0)
 
@@ -59,25 +59,26 @@ class TrackedPin:
     dag: str
     request: PinRequest
     creation: Creation | None = None
-    """None once the DAG exists."""
+    """The creation that waits for this pin; None once the DAG exists."""
     due: float = 0.0
     """When to look at the pin again if nothing happens before; for a LOST one, when it was lost."""
     tried: frozenset[Address] = frozenset()
     """Executors that this pin, or one that it replaces, was meant for."""
     rejected: bool = False
-    """One of them rejected it or did not answer, so that more executors may not help."""
+    """True if a `tried` executor rejected the pin or did not answer. Then more executors may not help."""
     refused: frozenset[Address] = frozenset()
-    """Those whose present process cannot load it: see `fresh_processes.py`."""
+    """The executors whose present process cannot load the function: see `fresh_processes.py`."""
     goes_first: bool = False
-    """One of these has ended. The pins that it held must not claim its next process before this one."""
+    """True if a `refused` process has ended. This pin gets the next process before the pins that it held."""
 
-    # What follows is about the executor; a pin that replaces this one begins without it.
+    # The fields below are about the executor. A pin that replaces this one does not copy them.
     state: PinState = field(default=WANTED, init=False)
     address: Address = field(default=NOWHERE, init=False)
     reported: bool = field(default=False, init=False)
-    """A status named the function since it was sent, so that one without it is not older."""
+    """True if a status has named the function since the pin was sent. Later statuses are newer than the pin.
+    """
     missing: bool = field(default=False, init=False)
-    """A status did not name the function since it was sent. It may be older than the pin."""
+    """True if a status has lacked the function since the pin was sent. It may be older than the pin."""
     unpins: int = field(default=0, init=False)
 
     @property
@@ -94,8 +95,9 @@ class PinTable:
     def __init__(self, history: Ring) -> None:
         self._history = history
         self._groups: dict[Hashable, dict[TrackedPin, None]] = {}
-        """Pins by state, by DAG as long as it needs them, and by executor; each group in the order of
-        joining."""
+        """The pins by state, by executor, and by DAG while the DAG needs them. Each group is in insertion
+        order.
+        """
         self.actors: set[Address] = set()
         """Executors that are Ray actors."""
         self.named: set[Address] = set()

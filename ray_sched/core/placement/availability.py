@@ -28,30 +28,34 @@ from ray_sched.core.stats.arrivals import MAX_NAME
 from ray_sched.wire import internal_pb2 as internal
 
 PERIODS: Final = 10
-"""Parts of `policy.window_s` in which calls are counted."""
+"""The number of periods into which `policy.window_s` is divided, to count calls."""
 
 ROOM_US: Final = 1000
 """Run time, in microseconds, that may be in flight to one executor. With more, calls would wait at one
 executor while others are idle; with less, executors would wait for the next report to arrive here."""
 
 RESERVED_ROOM_US: Final = 5000
-"""The same for the executor for short calls. On the others, these may get behind long ones."""
+"""Replaces `ROOM_US` for the executor that is reserved for short calls.
+
+It is larger, because on the other executors these calls may get behind long ones.
+"""
 
 LONG_US: Final = 1_000_000
-"""The longest run time that executors report, and the assumed one of a function that never ran."""
+"""The longest run time that executors report, and the assumed run time of a function that never ran."""
 
 MAX_ROUND_TRIP_US: Final = 100_000
 
 RUN_TIMES_KEPT: Final = 100_000
-"""Functions whose run time is remembered. Their names come from callers."""
+"""The most functions whose run time is remembered. Callers choose the names, so this needs a limit."""
 
 
 class Availability:
     """The pools of executors that may get a call. `ExecutorTable` adds which executors exist."""
 
     def __init__(self, config: Config, places_calls: bool) -> None:
-        """Without `places_calls`, the table is for pins: then our executors are `free` as original ones
-        are."""
+        """Without `places_calls`, the table serves pins only. Then our executors are `free` like original
+        ones.
+        """
         self._places_calls = places_calls
         self._policy = config.policy
         self.limits_calls = bool(config.policy.max_recent_calls)
@@ -98,7 +102,7 @@ class Availability:
         self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
-        """Take in the load in a status. `in_flight` is the number of runs from here that it has not received.
+        """Process the load in a status. `in_flight` is the number of sent runs that have not arrived yet.
 
         The load is a complete state, so the next status makes up for a lost one.
         """
@@ -140,8 +144,10 @@ class Availability:
             self._update_room(executor)
 
     def look_ahead(self, now: float, waiting: int) -> None:
-        """Give those executors room whose runs should end soon, if enough calls wait. With fewer calls, one
-        might wait behind a slow run while another executor is idle."""
+        """Give room to executors whose runs should end soon, if enough calls wait.
+
+        With fewer calls, one might wait behind a slow run while another executor is idle.
+        """
         while self.ahead and self.ahead[0][0] <= now:
             at, _, executor = heapq.heappop(self.ahead)
             if executor.ahead_at == at and waiting > len(self.reporting[executor.kind]):
@@ -154,7 +160,10 @@ class Availability:
         return room_us + executor.round_trip_us - executor.left_us
 
     def _plan_ahead(self, executor: Executor, began: float) -> None:
-        """`began` is when the executor's status says, or would say, that its present runs have begun."""
+        """Compute when an executor needs its next run.
+
+        `began` is when its status says, or would say, that its present runs have begun.
+        """
         executor.is_ahead, executor.ahead_at = False, math.inf
         if began < math.inf and executor.left_us < LONG_US and (missing_us := -self.room_us(executor)) >= 0:
             executor.ahead_at = began + missing_us / 1e6
@@ -165,7 +174,7 @@ class Availability:
         return self.run_us.get(function, LONG_US)
 
     def set_run_time(self, function: str, run_us: int) -> None:
-        if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report those again that are still used
+        if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report the times of functions in use again
             self.run_us.clear()
         self.run_us[function] = run_us
 
@@ -250,8 +259,10 @@ class Availability:
                 self._update_overloaded(executor)
 
     def suspect(self, address: Address, *, full: bool = False) -> None:
-        """Leave out an executor that could not be sent a message until its next status, or, if its send queue
-        is `full`, until `relieve`."""
+        """Leave out an executor that could not be sent a message.
+
+        This lasts until its next status. If its send queue is `full`, it lasts until `relieve`.
+        """
         executor = self.executors.get(address)
         if executor is not None:
             executor.full |= full
@@ -277,8 +288,10 @@ class Availability:
             self._end_backoff(executor)
 
     def _back_off(self, executor: Executor, now: float) -> bool:
-        """Leave a busy executor out for `policy.window_s`. Return False if it is a function's only executor,
-        which does not back off."""
+        """Leave a busy executor out for `policy.window_s`.
+
+        A function's only executor is not left out. Then return False.
+        """
         if any(len(self.functions[function]) == 1 for function in executor.functions):
             return False
         self._backing_off[executor] = now + self._policy.window_s

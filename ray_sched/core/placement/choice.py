@@ -1,4 +1,4 @@
-"""Which executor gets a call?
+"""Chooses the executor for a call.
 
 Our executors get a call if they have room (`availability.py`): first the one that ran the function last if it
 is idle, then an idle one that has the function's code or the data, then the one that the policy picks
@@ -22,12 +22,12 @@ from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import BATCH_CALLS
 
 SAMPLE_SIZE: Final = 8
-"""Executors that are compared to find one with little work, or one that has the code."""
+"""How many executors are compared to find one with little work, or one that has the code."""
 MAX_LAST_EXECUTORS: Final = 100_000
 WAKING_US: Final = 500
-"""Calls of a batch stay together up to this run time: to wake another executor costs as much."""
+"""Calls of a batch stay together up to this run time, because waking another executor costs as much."""
 BLOCK_US: Final = 20_000
-"""The run time of a block of a map. Each block costs the Ingress as much as a single call does."""
+"""The run time to aim at for a block of a map. A block costs the Ingress as much as a single call."""
 
 
 class Choice:
@@ -58,8 +58,10 @@ class Choice:
         return executor
 
     def share_of(self, executor: Executor, run_us: int, waiting: int) -> int:
-        """Return how many calls of this run time an executor gets at once: its share of so many waiting ones,
-        if they fit."""
+        """Return how many calls of this run time an executor gets at once.
+
+        That is its share of the `waiting` calls, as far as they fit.
+        """
         table = self._table
         if waiting == 1 or table.limits_calls or not self._prefers_code or executor.least_depth:
             return 1
@@ -68,8 +70,11 @@ class Choice:
         return max(1, min(share, -(-table.room_us(executor) // run_us), BATCH_CALLS))
 
     def items_for(self, executor: Executor, header: Header, run_us: int, waiting: int) -> int:
-        """As `share_of`, for the items of a map. Each executor gets half of its share at most, so that the
-        last blocks are small, and all executors finish together."""
+        """Return how many items of a map an executor gets at once.
+
+        That is at most half of its share, so that the last blocks are small, and all executors finish
+        together.
+        """
         table = self._table
         if table.limits_calls or not self._prefers_code or executor.least_depth or not executor.reports:
             return 1
@@ -105,8 +110,10 @@ class Choice:
         return neighbours[int(self._rng.random() * len(neighbours))]
 
     def _pick_with_room(self, room: ExecutorPool, request: Request, name: str) -> Executor:
-        """Return one of the pool, which is not empty. An idle one that has the code or the data is
-        preferred."""
+        """Return an executor of the pool, which is not empty.
+
+        Prefer an idle one with the code or the data.
+        """
         last = self._last_executors.get(name) if self._prefers_code else None
         if last is not None and (
             last.left_us or not last.has_room or last.kind != room.available.items[0].kind

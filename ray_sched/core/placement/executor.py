@@ -13,7 +13,7 @@ Address = tuple[str, int]
 """IP address and thread number of an executor."""
 
 MAX_FUNCTIONS = 10_000
-"""Functions that one executor can hold, as far as a scheduler keeps track."""
+"""The most functions that a scheduler tracks for one executor."""
 
 
 class Status(NamedTuple):
@@ -29,7 +29,7 @@ class Status(NamedTuple):
     """A random number for each process of the executor; 0 for the first one, and always for original
     Cloudburst executors."""
     takes_runs: bool = False
-    """As in `Executor`."""
+    """True if the executor speaks our protocol for calls, and not only the original one."""
 
     @property
     def address(self) -> Address:
@@ -38,7 +38,7 @@ class Status(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Executor:
-    """Only `ExecutorTable` changes it."""
+    """What a scheduler knows of one executor. Only `ExecutorTable` changes it."""
 
     ip: str
     tid: int
@@ -48,76 +48,81 @@ class Executor:
     """The process that sent the last status, as in `Status`."""
     last_seen: float = 0.0
     utilization: float = 0.0
-    """Busy share of its last period, 0 to 1."""
+    """The busy share of the executor's last period, 0 to 1."""
     reported: bool = False
-    """It has sent a status. Others are known only from a pin or from other schedulers."""
+    """True if the executor has sent a status. Others are known only from a pin or from other schedulers."""
     is_ours: bool = False
-    """It reported its load, or gave its name when it accepted a pin, as only executors of ray_sched do."""
+    """True if the executor has reported its load, or named itself in a pin's answer, as only ours do."""
 
     functions: set[str] = field(default_factory=set)
-    """The functions that it holds."""
+    """The functions that the executor holds."""
     setups: int = 0
-    """How many of them have a `setup`."""
+    """How many of the `functions` have a `setup`."""
     set_up: frozenset[str] = frozenset()
-    """The pins whose `setup` has succeeded, by its last status."""
+    """The pins whose `setup` has succeeded, according to the last status."""
     listed: list[str] | None = None
-    """`functions` in the order of its last status, which is fast to compare; None if they differ."""
+    """`functions` in the order of the last status, which is fast to compare; None if they differ."""
     unconfirmed: dict[str, float] = field(default_factory=dict)
-    """When functions were pinned, or reported by other schedulers. For a while they count although a status
-    lacks them, because it may be older. An original executor's status that lists them ends this. One of ours
-    does not: it may be older, too, if the function was pinned there before."""
+    """When each function was pinned, or reported by another scheduler.
+
+    For a while, these functions count even if a status lacks them, because that status may be older. A status
+    of an original executor that lists a function confirms it. A status of ours does not: it may be older,
+    too, if the function was pinned there before.
+    """
     peer_reported: set[str] = field(default_factory=set)
     """The unconfirmed functions that are known only from other schedulers."""
     awaiting_status: bool = False
-    """The next status counts as a change, for instance because the executor was sent an unpin."""
+    """True if the next status counts as a change, for instance because the executor was sent an unpin."""
     unpinned: tuple[str, float] | None = None
-    """An original executor ends after an unpin. Its statuses that name this function are from before that,
-    until this time."""
+    """The function of an unpin, and a time. An original executor ends after an unpin.
+
+    Until that time, a status that names the function counts as sent before the executor's end.
+    """
 
     free: bool = False
-    """It is in the table's `free` pool."""
+    """True if the executor is in the table's `free` pool."""
     has_room: bool = False
-    """It is in the table's `room` pool."""
+    """True if the executor is in the table's `room` pool."""
     is_reserved: bool = False
-    """It is kept for short calls (see `reserve.py`), and so it is not in that pool."""
+    """True if the executor is kept for short calls (see `reserve.py`). Then it is not in `room`."""
     overloaded: bool = False
-    """It is in the overloaded part of its pools."""
+    """True if the executor is in the overloaded part of its pools."""
     suspected: bool = False
     full: bool = False
-    """Its send queue is full, so that a status does not end the suspicion."""
+    """True if the send queue is full. Then a status does not clear `suspected`."""
     recent: int = 0
-    """Calls that it was sent within `policy.window_s`."""
+    """The number of calls that the executor was sent within `policy.window_s`."""
 
     takes_runs: bool = False
-    """It speaks our protocol for calls, and not only the original one."""
+    """True if the executor speaks our protocol for calls, and not only the original one."""
     reports: bool = False
-    """Its present process has reported its load. The fields below are only used for such executors."""
+    """True if the present process has reported its load. The fields below are only used in that case."""
     sent_at: float = 0.0
-    """When it was sent the last run."""
+    """When the executor was sent its last run."""
     was_idle: bool = False
-    """Whether it had no other run then."""
+    """True if the executor had no other run at `sent_at`."""
     round_trip_us: int = 0
     ahead_at: float = math.inf
-    """When it needs the next run, so that this arrives just before the present ones end."""
+    """When to send the next run, so that it arrives just before the present ones end."""
     is_ahead: bool = False
-    """That time has come, and many calls wait."""
+    """True if `ahead_at` has come, and many calls wait."""
     is_late: bool = False
-    """A function there takes much longer than usual."""
+    """True if a function on the executor takes much longer than usual."""
     client: bytes | str = b""
-    """Whose call that was."""
+    """The client whose call the executor was sent last."""
     runs: deque[int] = field(default_factory=deque)
-    """Expected run times of its unfinished runs from here, in microseconds, oldest first."""
+    """The expected run times of the unfinished runs from this scheduler, in microseconds, oldest first."""
     left_us: int = 0
     batch_runs: int = 0
-    """How many of `runs` have to end until it has no batch any more."""
+    """How many of `runs` have to end until the executor has no batch any more."""
     loading: str = ""
-    """The pin whose `setup` it runs."""
+    """The pin whose `setup` the executor is running."""
     others: int = 0
-    """Its unfinished runs from other schedulers."""
+    """The number of unfinished runs from other schedulers."""
     least_depth: int = 0
-    """It can only run calls of this depth or deeper, because a function there waits for another call."""
+    """The executor runs only calls of this depth or deeper, because a function there waits for a call."""
     takes_any: bool = False
-    """In spite of `least_depth`, if no other executor has room: only paused generators wait there."""
+    """True if only paused generators wait there. Then any call may go there if no other executor has room."""
 
     def __post_init__(self) -> None:
         self.address = (self.ip, self.tid)
@@ -128,5 +133,5 @@ class Executor:
 
     @property
     def gpu(self) -> bool:
-        """For the policies of other packages."""
+        """True for a GPU executor. The policies of other packages use this."""
         return self.kind == GPU

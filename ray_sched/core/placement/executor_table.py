@@ -31,20 +31,20 @@ from ray_sched.core.placement.executor_pool import ExecutorPool
 __all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 
 MAX_PAUSE_S = 2.0
-"""After a longer time between two checks for silent executors, this process itself was suspended."""
+"""If two checks for silent executors are further apart than this, this process itself was suspended."""
 
 RESTART_S = 10.0
-"""An original executor that still names a function so long after its unpin has not got that."""
+"""If an original executor still names a function this long after an unpin, the unpin was lost."""
 OURS_GRACE_S = 5.0
 """How long a status of one of our executors can arrive after its answer to a later pin: TCP repeats lost
 packets after up to three seconds."""
 
 DEPARTED_KEPT = 10_000
-"""Departed executors that are remembered, so that other schedulers' old reports do not bring them back."""
+"""How many departed executors are remembered, so that old reports of other schedulers do not revive them."""
 
 
 class ExecutorTable(Availability):
-    """All executors, the functions that they hold, and the keys that are cached at their addresses."""
+    """All executors, the functions that they hold, and the store keys that are cached at their addresses."""
 
     def __init__(self, config: Config, *, places_calls: bool = False) -> None:
         super().__init__(config, places_calls)
@@ -65,7 +65,7 @@ class ExecutorTable(Availability):
     # --- statuses ---
 
     def on_status(self, status: Status, now: float) -> bool:
-        """Take in a status. Return True if it changed more than the time and the utilization."""
+        """Process a status. Return True if it changed more than the time and the utilization."""
         address, functions = status.address, [*status.functions]
         if self.on_unchanged_status(
             address,
@@ -128,8 +128,9 @@ class ExecutorTable(Availability):
         now: float,
         takes_runs: bool = False,
     ) -> bool:
-        """Take in the fields of a status if they change nothing but the time and the utilization. Otherwise
-        return False and do nothing.
+        """Process the fields of a status, if they change nothing but the time and the utilization.
+
+        Otherwise do nothing, and return False.
 
         Nearly all statuses are like this, and thousands may arrive in a second. So this needs no `Status`,
         and accepts any number as `utilization` and protobuf's own list as `functions`.
@@ -168,7 +169,7 @@ class ExecutorTable(Availability):
     # --- functions ---
 
     def pinned(self, address: Address, function: str, now: float, *, named: bool = False) -> None:
-        """Take in that an executor accepted a pin. `named`: it gave its own name, as ours do."""
+        """Note that an executor has accepted a pin. `named` is true if it gave its own name, as ours do."""
         executor = self.executors.get(address) or self._add(address, now)
         executor.is_ours |= named
         executor.unconfirmed[function] = now
@@ -177,14 +178,16 @@ class ExecutorTable(Availability):
             self._add_function(executor, function)
 
     def pin_sent(self, address: Address) -> None:
-        """Take in that an executor was sent a pin. If it does not give its name, the Policy may need its next
-        status as the answer."""
+        """Note that an executor was sent a pin.
+
+        If it does not give its name, the Policy may need its next status as the answer.
+        """
         executor = self.executors.get(address)
         if executor is not None and not executor.is_ours:
             executor.awaiting_status = True
 
     def unpinned(self, address: Address, function: str) -> None:
-        """Take in that an executor was sent an unpin. It is free after its next status."""
+        """Note that an executor was sent an unpin. It is free after its next status."""
         executor = self.executors.get(address)
         if executor is not None:
             executor.awaiting_status = True
@@ -204,7 +207,7 @@ class ExecutorTable(Availability):
             self._set_free(executor, True)
 
     def merge_locations(self, locations: Iterable[tuple[str, Address]], now: float) -> None:
-        """Take in where functions are according to another scheduler.
+        """Note where functions are according to another scheduler.
 
         Departed executors are ignored, and so are executors whose own status is as recent as the report.
         """
@@ -224,15 +227,18 @@ class ExecutorTable(Availability):
                 self._add_function(executor, function)
 
     def locations(self) -> Iterator[tuple[str, Address]]:
-        """Yield where functions are, except those that only other schedulers have reported: schedulers
-        would keep them alive for each other."""
+        """Yield where functions are.
+
+        Locations that only other schedulers have reported are left out, or schedulers would keep them alive
+        for each other.
+        """
         for function, pool in self.functions.items():
             for executor in pool:
                 if function not in executor.peer_reported:
                     yield function, executor.address
 
     def _set_functions(self, executor: Executor, listed: list[str], now: float) -> bool:
-        """Take over the functions of a status. Return True if it changed or confirmed any."""
+        """Set an executor's functions to those in a status. Return True if that changed or confirmed any."""
         wanted = set(listed)
         executor.peer_reported -= wanted
         changed = executor.listed is None
@@ -282,17 +288,17 @@ class ExecutorTable(Availability):
         self._spare_only_holder(function)
 
     def keep_setups(self, pins: Container[str]) -> None:
-        """Forget the times and deaths of all other pins."""
+        """Forget the load times and the deaths of all pins except these."""
         self.setup_us = {pin: each for pin, each in self.setup_us.items() if pin in pins}
         self.setup_deaths = {pin: each for pin, each in self.setup_deaths.items() if pin in pins}
 
     def on_refused(self, address: Address, function: str, now: float) -> None:
-        """Take in that an executor has returned a call, because its function needs another process."""
+        """Note that an executor has returned a call, because its function needs another process."""
         if (executor := self.executors.get(address)) is not None:
             self.refusals.setdefault(function, {})[executor] = now
 
     def forget_refusals(self, before: float) -> None:
-        """Forget those from before this time: the function may have other code by now."""
+        """Forget the refusals from before this time, because the function may have other code by now."""
         recent = {
             function: {executor: at for executor, at in each.items() if at >= before}
             for function, each in self.refusals.items()
@@ -328,8 +334,10 @@ class ExecutorTable(Availability):
             self.cached_keys.set(executor.ip, ())
 
     def died(self, address: Address) -> None:
-        """Take in that an executor's process has ended. Until the next one sends a status, the executor holds
-        nothing and gets no call."""
+        """Note that an executor's process has ended.
+
+        Until the next process sends a status, the executor holds nothing and gets no call.
+        """
         executor = self.executors.get(address)
         if executor is not None:
             if pin := executor.loading:
@@ -342,8 +350,10 @@ class ExecutorTable(Availability):
             self._forget_load(executor)
 
     def remove_silent(self, now: float, period_s: float = 0.0) -> list[Address]:
-        """Remove and return the executors that have been silent for too long, or will have been when this is
-        called again in `period_s`."""
+        """Remove and return the executors that have been silent for too long.
+
+        That includes those whose time-out will pass before the next check, in `period_s`.
+        """
         pause_s = now - self._checked_at
         self._checked_at = now
         if pause_s > MAX_PAUSE_S:
@@ -382,7 +392,7 @@ class ExecutorTable(Availability):
         ]
 
     def restore(self, statuses: Iterable[tuple[Status, float]]) -> None:
-        """Take over the `statuses` of another table for executors that are not known here yet.
+        """Copy the `statuses` of another table for executors that are not known here yet.
 
         Their next statuses count as changes, because the other table may have noted more about them.
         """

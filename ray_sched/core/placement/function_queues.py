@@ -1,4 +1,4 @@
-"""When do the calls of a function with batches, `setup` or state leave the queue, and for which executor?
+"""Decides when and where the calls of a function with batches, `setup` or state are sent.
 
 Such a function has queues of its own. So its calls delay no others while it loads, while a batch fills, or
 while its executors are busy.
@@ -31,9 +31,9 @@ from ray_sched.core.policies import Request
 from ray_sched.errors import NoResourcesError
 
 MAX_BATCH_BYTES: Final = 1 << 24
-"""Calls with so many bytes of arguments in their message are not joined by a further one."""
+"""The most bytes of arguments in one batch. A single call may be larger."""
 REFUSAL_S: Final = 10.0
-"""After this time, an executor gets the calls of a function again that it has refused."""
+"""After this time, an executor again gets the calls of a function that it has refused."""
 
 
 class Taken(NamedTuple):
@@ -46,9 +46,13 @@ class Taken(NamedTuple):
 
 
 class FunctionQueues:
-    """`bytes_of` returns the size of a call's arguments. `is_short` says whether the executor that is
-    reserved for short calls may run one. `preferred` returns the executor of a call's lock. `request_of`
-    returns what the policy gets for a call."""
+    """Takes calls from the queues of functions, and chooses their executors.
+
+    - `bytes_of` returns the size of a call's arguments.
+    - `is_short` says whether the executor that is reserved for short calls may run a call.
+    - `preferred` returns the executor of a call's lock.
+    - `request_of` returns what the policy gets for a call.
+    """
 
     def __init__(
         self,
@@ -76,7 +80,7 @@ class FunctionQueues:
         self._size_in_dags = config.executor.batch_size
         self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
         self._passed = 0
-        """How often other calls were sent since one of these."""
+        """How often other calls were sent since the last call from a function's queue."""
 
     def has_settings(self, function: str) -> bool:
         """Return whether a function has batches or `setup`, or is deployed."""
@@ -142,7 +146,7 @@ class FunctionQueues:
         return Taken(self._waiting.take(queue, queue.first(), most), executor, pin, False)
 
     def _size_of(self, queue: FunctionQueue) -> int:
-        """Return the size of a full batch; 0 if the function takes none."""
+        """Return the size of a full batch; 0 if the function takes no batches."""
         size = self.replicas.settings_of(queue.key.function).batch_size
         size = size or (self._size_in_dags if queue.key.is_batching else 0)
         return min(size, 1) if queue.key.is_alone else size
@@ -209,8 +213,9 @@ class FunctionQueues:
     # --- at each heartbeat ---
 
     def wanted(self, now: float) -> ReplicasWanted | None:
-        """As `Replicas.wanted`."""
-        for queue in self._waiting.by_function.values():  # it may have got a `setup` since its calls came
+        """Return the pins that functions with `setup` need, and the refusals: see `Replicas.wanted`."""
+        # the function may have got a `setup` since its calls came
+        for queue in self._waiting.by_function.values():
             if self.replicas.settings_of(queue.key.function).replicas:
                 self.replicas.on_call(queue.key.function, queue.kind, now)
         wanted = self.replicas.wanted(

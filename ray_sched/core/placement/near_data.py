@@ -1,11 +1,12 @@
-"""Runs calls where their large inputs are, unless moving these is faster.
+"""Runs calls where their large inputs are, unless it is faster to move the inputs.
 
 1. Such a call waits in the queue of the machine that has most of them. That machine's executors take it
    before other calls, so calls that consume results go before calls that produce them. Clients still take
    turns.
-2. An idle executor elsewhere takes it once it has waited for as long as the further bytes would travel,
-   unless its own machine is expected to finish its queue before the bytes would arrive.
-3. While other calls wait for that executor, it has to wait `PATIENCE` times as long.
+2. An idle executor elsewhere takes the call once it has waited as long as moving its missing inputs would
+   take. That does not happen if the call's own machine is expected to finish its queue before they would
+   arrive.
+3. If other calls wait for that executor, too, the call has to wait `PATIENCE` times as long.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 
 BYTES_PER_S: Final = 50e6
-"""What a busy link of 1 Gbit/s gives one transfer."""
+"""The speed of one transfer on a busy link of 1 Gbit/s."""
 PATIENCE: Final = 20
 _left_us: Final = attrgetter("left_us")
 
 
 class NearData:
-    """`bytes_by_machine` returns how much of a call's large inputs each machine has."""
+    """The queues of machines. `bytes_by_machine` returns how much of a call's large inputs each one has."""
 
     def __init__(
         self, waiting: WaitingCalls, table: ExecutorTable, bytes_by_machine: Callable[[Call], Counter[str]]
@@ -75,8 +76,11 @@ class NearData:
         return None
 
     def _busy_s(self, ip: str, queue: CallQueue, now: float) -> float:
-        """Estimate how long a machine needs for its queue: by usual run times, or by how long it has taken
-        no call."""
+        """Estimate how long a machine needs for its queue.
+
+        This is the sum of usual run times, or the time since the machine last took a call, whichever is
+        longer.
+        """
         there = [each.sent_at for each in self._table.reporting[queue.kind] if each.ip == ip]
         if not there:
             return math.inf

@@ -1,10 +1,10 @@
-"""Which calls may go to executors of the original Cloudburst, and which of these gets them?
+"""Decides which calls may go to executors of the original Cloudburst, and which executor gets them.
 
 Original executors report neither their load nor the end of a call, and ignore our fields of a message. So:
 
-1. Where a kind of executor has ours, too, a call goes to an original one only if it gets the same answer and
-   the same guarantees there. That holds if an original client calls a function of an original client. All
-   other calls wait for ours, however busy these are.
+1. If a kind has both our executors and original ones, a call goes to an original one only if it gets the same
+   answer and the same guarantees there. That holds if an original client calls a function of an original
+   client. All other calls wait for ours, however busy they are.
 2. Where a kind has only original executors, they get all calls. A call is refused if it asks for something
    that they cannot keep (`promise_of`).
 3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
@@ -35,7 +35,7 @@ class SharedArgumentError(BadMessageError):
 
 
 class OriginalExecutors:
-    """The rules above.
+    """Applies the rules of this module.
 
     `may_come` says whether our executors of a kind will start or restart. `has_settings` says whether a
     function has batches or `setup`.
@@ -55,7 +55,7 @@ class OriginalExecutors:
 
     @property
     def are_known(self) -> bool:
-        """Whether the table has an executor that may be an original one."""
+        """True if the table has an executor that may be an original one."""
         return len(self._table.ours) < len(self._table.executors)
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
@@ -69,7 +69,7 @@ class OriginalExecutors:
                 )
 
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
-        """As `check_function`, for a DAG."""
+        """Raise BadMessageError if a new DAG call needs original executors, and would lose a guarantee."""
         promise = self._promise_of(header, plan.names)
         if promise and self._has_original_holder(plan) and not self.runs_on_ours(plan, now):
             raise BadMessageError(
@@ -94,8 +94,10 @@ class OriginalExecutors:
         return not was_for_ours or self._has_original_holder(plan)
 
     def without_pin_on_ours(self, plan: Plan) -> str:
-        """Return a function of a DAG that keeps state, and whose pin is on an original executor or may get
-        there; "" if there is none. Steps cannot reach it."""
+        """Return a function of a DAG that steps cannot reach; "" if there is none.
+
+        That is a function that keeps state, and whose pin is on an original executor or may go to one.
+        """
         for name in plan.names if self.are_known else ():
             holders = self._table.functions.get(name) or ()
             is_bound = self._traits_of(name).keeps_state and not self._has_settings(name)
@@ -120,7 +122,11 @@ class OriginalExecutors:
         return any(table.executors[address].kind == kind for address in table.ours)
 
     def _needs_ours(self, call: Call, functions: Iterable[str]) -> bool:
-        """Original executors read no inputs. After a failed attempt here, the client would count anew."""
+        """Return whether only our executors can run a call.
+
+        Original executors read no inputs. And after a failed attempt here, the client would count attempts
+        from 0.
+        """
         has_inputs = bool(call.inputs) or call.header.fields.has_futures
         return has_inputs or bool(call.failures or self._promise_of(call.header, functions))
 
@@ -208,11 +214,11 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
 def check_dag_arguments(
     plan: Plan, given: Mapping[str, cb.Arguments], continuation: cb.Continuation, picked: Sequence[Executor]
 ) -> None:
-    """As `check_arguments`, for the executor of each function."""
+    """Run `check_arguments` for each function of a DAG and its executor."""
     for name, executor in zip(plan.names, picked, strict=True):
         if name in given:
             check_arguments(executor, name, given[name])
-    while continuation.name:  # now, or this DAG would run twice
+    while continuation.name:  # check them now, or this DAG would run twice
         for arguments in continuation.call.function_args.values():
             _check_in_message(arguments)
         continuation = continuation.call.continuation

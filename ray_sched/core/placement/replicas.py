@@ -1,10 +1,10 @@
-"""How many executors keep a function with `setup` ready, and which version gets its calls?
+"""Decides how many executors keep a function with `setup` ready, and which version gets its calls.
 
 1. A public function has its `replicas` from its registration on. A private one has them from its first call
    until its program ends, or until a later function of that name has replaced it for `IDLE_S`.
-2. It gets further replicas while its waiting calls would take longer than loading, and if its replicas have
-   been busy for longer than a load takes. These go only to executors without such a function, unless it loads
-   within `QUICK_US`. One leaves if it was not needed for `IDLE_S`.
+2. A function gets further replicas if its waiting calls would take longer than loading it, or if its replicas
+   have been busy for longer than loading takes. Further replicas go only to executors without such a
+   function, unless it loads within `QUICK_US`. A replica leaves if it was not needed for `IDLE_S`.
 3. New code is loaded on one executor first, and the old version serves until that one is ready. If the new
    `setup` raises an error, it runs again after `IDLE_S`.
 4. If loading has ended `MAX_DEATHS` executors in a row, the waiting calls fail. Only a new call tries again.
@@ -34,11 +34,11 @@ from ray_sched.wire.kinds import CPU, is_release
 
 IDLE_S: Final = 60.0
 LINGER_S: Final = 2.0
-"""A private function stays so long after a call although its program has ended: more jobs may follow."""
+"""How long a private function stays after a call if its program has ended. More jobs may follow."""
 QUICK_US: Final = 1_000_000
 MAX_DEATHS: Final = 2
 SUSTAINED_S: Final = 5.0
-"""A load has to last at least so long to count. Executors measure their utilization over this time."""
+"""How long replicas must be busy before that counts. Executors measure their utilization over this time."""
 
 Key = tuple[str, str]
 """The name of a function or of its pin, and a kind of executor."""
@@ -52,24 +52,24 @@ class Refusal(NamedTuple):
     by: frozenset[Address]
     is_urgent: bool = True
     is_pinned: bool = False
-    """Whether its calls may run only where it is pinned."""
+    """True if the function's calls may run only where it is pinned."""
     unable: frozenset[Address] = frozenset()
-    """The executors that cannot take it for other reasons."""
+    """The executors that cannot take the function for other reasons."""
 
 
 class ReplicasWanted(NamedTuple):
-    """What the Ingress tells the Policy."""
+    """The replicas that the Ingress asks the Policy for."""
 
     numbers: Mapping[Key, int]
-    """By pin."""
+    """The number of replicas, by pin and kind."""
     busy: frozenset[Address] = frozenset()
     """Executors that would not begin to load at once."""
     loading: frozenset[Address] = frozenset()
     """Executors that run a `setup`."""
     urgent: frozenset[Key] = frozenset()
-    """Pins that no executor has, and for which calls wait, or whose earlier version still serves."""
+    """The pins that no executor has, although calls wait for them or their earlier version still serves."""
     refused: tuple[Refusal, ...] = ()
-    """For the functions without `setup` whose calls wait."""
+    """The refusals of functions without `setup` whose calls wait."""
 
 
 @dataclass
@@ -80,7 +80,7 @@ class _Use:
     all_busy_at: float = 0.0
     """When the last replica was needed."""
     busy_since: float = math.inf
-    """Since when its replicas have been too busy, while it was called."""
+    """Since when the replicas have been too busy, while the function was called."""
     sent_at: float = -math.inf
     retry_at: float = math.inf
     """When a new version whose `setup` has failed is unpinned, and so loaded again."""
@@ -96,10 +96,10 @@ class Replicas:
         self.kinds: Mapping[str, str] = {}
         """The kinds of executors with which functions were registered or deployed."""
         self.has_other_kinds = False
-        """Whether `kinds` has changed since this was reset."""
+        """True if `kinds` has changed since this was reset."""
         self.is_running: Callable[[str], bool] = lambda program: True
         self.is_due = False
-        """Whether `wanted` should be asked before the next heartbeat."""
+        """True if `wanted` should be asked before the next heartbeat."""
         self._executors = executors
         self._uses: dict[Key, _Use] = {}
         self._earlier: dict[Key, str] = {}
@@ -127,7 +127,7 @@ class Replicas:
             use.sent_at = now
 
     def on_all_busy(self, function: str, kind: str, now: float) -> None:
-        """A call was sent while no other replica was idle."""
+        """Note that a call was sent while no other replica was idle."""
         if (use := self._uses.get((function, kind))) is not None:
             use.all_busy_at = now
 
@@ -186,7 +186,7 @@ class Replicas:
         )
 
     def _find_pinned(self, now: float) -> bool:
-        """Take over the pins from before a restart. Return whether an executor has any."""
+        """Find the pins from before a restart. Return whether an executor has any."""
         pins = {pin: function for pin in self._executors.functions if (function := function_of_pin(pin))}
         for pin, function in pins.items():
             program = settings_in(function).program

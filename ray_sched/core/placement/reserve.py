@@ -1,6 +1,7 @@
-"""When is an executor kept for short calls?
+"""Decides when an executor is reserved for short calls.
 
-Without one, a client with many long calls takes all executors, and a web service beside it waits for them.
+Without such an executor, a client with many long calls takes all executors, and a web service beside it waits
+for them.
 
 1. A client is *heavy* while it has long calls, and for `HEAVY_S` afterwards. A function that has never run
    counts as long. All other clients are *light*.
@@ -26,14 +27,14 @@ STUCK_S: Final = 2.0
 
 
 class Reserve:
-    """For the executors of one kind."""
+    """The reservation among the executors of one kind."""
 
     def __init__(self, table: Availability, kind: str) -> None:
         self._table = table
         self._kind = kind
         self.executor: Executor | None = None
         self._heavy: dict[CallerId, float] = {}
-        """When each one had a long call last."""
+        """When each heavy client last had a long call."""
         self._light: CallerId = b""
         self._light_at = -math.inf
         """Which light client has called last, and when."""
@@ -41,7 +42,7 @@ class Reserve:
         """The clients of the other executors, while rule 3 applies."""
 
     def note(self, client: CallerId, run_us: int, now: float) -> None:
-        """Take in a call that is not nested, before an executor is chosen for it."""
+        """Note a call that is not nested, before an executor is chosen for it."""
         if run_us > SHORT_US:
             self._heavy[client] = now
         elif client not in self._heavy:
@@ -64,7 +65,9 @@ class Reserve:
         return executor is not None and executor in self._table.deep_room and not executor.least_depth
 
     def age(self, now: float) -> None:
-        """Call this at each heartbeat."""
+        """Update which clients are heavy, and end a reservation that is not needed. Call this at each
+        heartbeat.
+        """
         reserved, executors = self.executor, self._table.reporting[self._kind].items
         self._heavy = {client: at for client, at in self._heavy.items() if now - at < HEAVY_S}
         self._heavy.update({each.client: now for each in executors if each.left_us > SHORT_US})
@@ -84,7 +87,7 @@ class Reserve:
 
 
 class Reserves(dict[str, Reserve]):
-    """By kind. Releases add kinds while the group runs."""
+    """The reservations by kind. Releases add kinds while the group runs."""
 
     def __init__(self, table: Availability) -> None:
         self._table = table

@@ -1,15 +1,18 @@
-"""Limits and locks: which of the calls that have one may wait for an executor?
+"""Limits and locks: decides which of the calls that have them may enter the queue.
 
 Such a call is held until it is first in its lock and its limit has room. Then it takes both. What it has
 follows from its state in the table, so no failure can lose a slot.
 
 - A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
   through retries. If it has retries left, it stays until its large result is safe in the store.
-- A call has its slot of a limit while it is queued or sent. Programs take turns for slots.
-- An attempt counts against a rate from then on, until a window after its executor has reported its start.
-- A call keeps both while its code may run: a DAG that has failed until its last function ends, and a call
-  that is stopped until its process ends.
-- A call for which a more deeply nested one waits here gets that depth: otherwise it might find no executor.
+- A call takes its slot of a limit when it enters the queue, and keeps it while it is sent. Programs take
+  turns for slots.
+- An attempt counts against a rate from when it takes its slot, until one window after its executor has
+  reported its start.
+- A call keeps its lock and its slot while its code may run. A failed DAG keeps them until its last function
+  ends, and a stopped call until its process ends.
+- If a more deeply nested call waits here for another call, that call gets the same depth. Otherwise it might
+  find no executor.
 """
 
 from __future__ import annotations
@@ -43,11 +46,11 @@ from ray_sched.errors import BadMessageError, NoSuchLimitError
 MAX_LIMITS: Final = 100_000
 MAX_NAMES_SHOWN: Final = 20
 MAX_SEARCHED: Final = 1000
-"""Inputs of a call, and their inputs, that are searched for its own lock."""
+"""The most inputs of a call, direct or indirect, that are searched for the call's own lock."""
 
 
 class LimitSettings(NamedTuple):
-    """0 stands for "any number"."""
+    """The settings of a limit. A `concurrency` or a `rate` of 0 stands for any number."""
 
     concurrency: int
     rate: int
@@ -71,7 +74,7 @@ class NamedLimit:
         """The holders that are not in `starts` yet."""
         self.starts: deque[float] = deque()
         self.waiting: dict[Call, int] = {}
-        """Each with the serial number of its valid entry in `order`."""
+        """The waiting calls, each with the serial number of its valid entry in `order`."""
         self.order: list[tuple[int, int, int, int, Call]] = []
         """A heap: depth, priority, round, serial number."""
         self.round = 0
@@ -101,11 +104,11 @@ class Lock:
 
     def __init__(self) -> None:
         self.calls: OrderedDict[Call, int] = OrderedDict()
-        """Each with the depth that it had when it joined."""
+        """The calls in the lock, in order, each with the depth that it had when it joined."""
         self.depths: Counter[int] | None = None
-        """Those above 0."""
+        """How many of the calls have each depth above 0."""
         self.holder: Call | None = None
-        """The one that is queued or sent."""
+        """The call that has the lock: it is queued or sent."""
         self.executor: Address | None = None
 
     @property
@@ -114,7 +117,7 @@ class Lock:
 
 
 class Rules:
-    """The table calls `on_changed`. This class makes no transitions itself."""
+    """All limits and locks. The table calls `on_changed`. This class makes no transitions itself."""
 
     def __init__(self) -> None:
         self.limits: dict[str, NamedLimit] = {}
@@ -125,9 +128,9 @@ class Rules:
         self.number: dict[tuple[bool, str], int] = {}
         """How many calls are held here, by `is_dag` and name."""
         self.new_starts: list[Start] = []
-        """For the disk. Whoever writes them empties the list."""
+        """The starts that are not on the disk yet. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
-        """The locks that have several calls: their negated number, and the name."""
+        """The locks that have several calls, as pairs: the negated number of calls, and the name."""
         self._too_shallow: dict[Call, int] = {}
         self._due_locks: dict[str, None] = {}
         self._due_limits: dict[NamedLimit, None] = {}
@@ -145,7 +148,7 @@ class Rules:
     # --- limits ---
 
     def check_new(self, name: str, settings: LimitSettings) -> None:
-        """Raises BadMessageError."""
+        """Raise BadMessageError if a limit cannot have this name or these settings."""
         if not name or not (settings.concurrency or settings.rate):
             raise BadMessageError("a limit needs a name, and a concurrency or a rate")
         if settings.rate and not 0 < settings.window_s < math.inf:
@@ -159,7 +162,7 @@ class Rules:
         self._due_limits[limit] = None
 
     def limit_named(self, name: str) -> NamedLimit:
-        """Raises NoSuchLimitError."""
+        """Return the limit with this name. Raises NoSuchLimitError."""
         if (limit := self.limits.get(name)) is None:
             names = ", ".join(map(repr, heapq.nsmallest(MAX_NAMES_SHOWN, self.limits))) or "none"
             more = ", ..." * (len(self.limits) > MAX_NAMES_SHOWN)
@@ -169,7 +172,7 @@ class Rules:
         return limit
 
     def on_started(self, call: Call, now: float) -> None:
-        """The executor has begun a call's function."""
+        """Note that the executor has begun a call's function."""
         limit = self.limits.get(call.header.limit)
         if limit is not None and call in limit.unstarted:
             limit.unstarted.remove(call)
@@ -184,8 +187,10 @@ class Rules:
     # --- the way of a call ---
 
     def join(self, call: Call, inputs_of: Callable[[Call], Iterable[Call]], now: float) -> None:
-        """Give a call its place in its lock, unless it has one. Raises BadMessageError if it would wait for
-        ever."""
+        """Give a call its place in its lock, unless it has one.
+
+        Raises BadMessageError if the call would wait for ever.
+        """
         name, depth = call.header.lock, call.header.depth
         if not name or ((lock := self.locks.get(name)) is not None and call in lock.calls):
             return
@@ -224,7 +229,7 @@ class Rules:
                 open.append(each)
 
     def hold(self, call: Call) -> None:
-        """Let a call wait that has joined, and whose state is `NeedsRules`. Its limit must exist."""
+        """Hold a call that has joined its lock, and whose state is `NeedsRules`. Its limit must exist."""
         if call not in self.waiting:
             self.waiting[call] = len(call.arguments)
             self.bytes += len(call.arguments)
@@ -311,7 +316,8 @@ class Rules:
             limit.round = max(limit.round, limit.order[0][2])
             del limit.waiting[call]
             lock = self.locks.get(call.header.lock)
-            if lock is None or (lock.holder is None and lock.first is call):  # else one is made again
+            # otherwise a call that is made again has gone ahead of it
+            if lock is None or (lock.holder is None and lock.first is call):
                 yield self._take(call)
         if (
             call is not None
@@ -346,7 +352,7 @@ class Rules:
             self._go_on(call)
 
     def on_changed(self, call: Call, now: float) -> None:
-        """Follow a transition of a call."""
+        """Update a call's lock and limit after a transition."""
         lock, state = self.locks.get(call.header.lock), call.state
         if not isinstance(state, NeedsRules):
             self._stop_holding(call)
@@ -438,7 +444,7 @@ class Rules:
         return {name: self.locks[name] for name in itertools.islice(names, most)}
 
     def executor_of(self, call: Call) -> Address | None:
-        """Return the executor that has run the last call of this one's lock."""
+        """Return the executor that has run the last call with the same lock."""
         lock = self.locks.get(call.header.lock)
         return None if lock is None else lock.executor
 

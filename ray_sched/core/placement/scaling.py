@@ -1,12 +1,13 @@
 """How many executors a group should have, and which of them leave.
 
-1. A call needs the part of an executor that its run time is of `WORTH_US`, at most a whole one. So three long
-   calls need three executors, and a thousand calls of a millisecond need one.
-2. Executors are started at once, since a node takes long to start. If Ray has no room for one and it is not
-   needed any more for `SETTLE_S`, it is withdrawn.
-3. As many stay as were needed at some moment of the idle time. The others leave, those first whose node has
-   been idle for the longest time, because Ray can only remove a node without executors.
-4. While another kind has no executor for lack of room, idle ones do not wait for the idle time.
+1. A call needs a share of an executor: its run time divided by `WORTH_US`, and at most 1. So three long calls
+   need three executors, and a thousand calls of a millisecond need one.
+2. Executors are started at once, since a node takes long to start. An executor for which Ray has no room is
+   withdrawn when it has not been needed for `SETTLE_S`.
+3. The group keeps the highest number of executors that was needed within the idle time. The others leave.
+   Those on the node that has been idle for longest leave first, because Ray can only remove a node without
+   executors.
+4. While another kind has no executor for lack of room, idle executors leave before the idle time is over.
 5. An app's calls are often short, and few of them wait. So it also gets executors by how busy they are.
 """
 
@@ -24,7 +25,7 @@ from ray_sched.core.placement.executor import Executor
 from ray_sched.wire.kinds import CPU, is_release
 
 WORTH_US: Final = LONG_US
-"""Work for which it is worth to start an executor."""
+"""The amount of work for which it is worth starting an executor."""
 SHORTEST_US: Final = 10
 USED_S: Final = 1.0
 """An executor that got a call within this time is used, however short the call was."""
@@ -32,7 +33,7 @@ SETTLE_S: Final = 1.0
 TARGET_UTILIZATION: Final = 0.7
 """Above this share of busy time, calls often have to wait."""
 MAX_STARTING: Final = 200
-"""Executors for which Ray looks for room at the same time."""
+"""The most executors for which Ray looks for room at the same time."""
 
 Needed = Mapping[str, int]
 """Numbers of executors by kind, without the kinds of which none is needed."""
@@ -48,7 +49,7 @@ class ToAdd(dict[str, str]):
 def needed_by_calls(
     waiting: WaitingCalls, table: Availability, plans: Mapping[str, Plan], now: float
 ) -> Needed:
-    """Return how many executors the calls can use that wait or run."""
+    """Return how many executors the waiting and running calls can use."""
     parts = defaultdict[str, float](float)
     with_setup = {key.function for key, queue in waiting.by_function.items() if queue.has_setup}
     for (is_dag, name, kind), number in waiting.number.items():
@@ -71,7 +72,7 @@ def needed_by_calls(
 
 
 def needed_by_load(executors: Iterable[Executor]) -> int:
-    """Return how many executors the work needs that these have done in their last period."""
+    """Return how many executors are needed for the work that these have done in their last period."""
     return math.ceil(round(math.fsum(each.utilization for each in executors) / TARGET_UTILIZATION, 6))
 
 
@@ -91,9 +92,9 @@ class Placed(NamedTuple):
 
     kind: str = CPU
     node: str = ""
-    """Empty while Ray has no room for it, or while it starts."""
+    """The executor's node. Empty while Ray has no room for the executor, or while it starts."""
     idle_s: float = 0.0
-    """0 if it has work, or pins that would be lost."""
+    """How long the executor has been idle; 0 if it has work, or pins that would be lost."""
     is_leaving: bool = False
 
 
@@ -107,13 +108,13 @@ class Change(NamedTuple):
 
 
 class Scaling:
-    """For the executors of one kind. `idle_timeout_s`: 0 if they stay for ever."""
+    """Scales the executors of one kind. With an `idle_timeout_s` of 0, they stay for ever."""
 
     def __init__(self, kind: str, idle_timeout_s: float) -> None:
         self._kind = kind
         self._idle_timeout_s = idle_timeout_s
         self._needed_at: list[float] | None = None
-        """For each number of executors, when more than that many were needed last. It never increases."""
+        """Entry N is the last time at which more than N executors were needed. The entries never increase."""
 
     def change(
         self,
@@ -125,8 +126,10 @@ class Scaling:
         most: float = math.inf,
         makes_room: bool = False,
     ) -> Change:
-        """Return what to do if `needed` executors can be used now, between `least` and `most`. `executors`
-        are all that Ray places, by name. For `makes_room` see rule 4."""
+        """Return what to do if `needed` executors can be used now, between `least` and `most`.
+
+        `executors` has all that Ray places, by name. For `makes_room` see rule 4.
+        """
         own = {name: e for name, e in executors.items() if e.kind == self._kind and not e.is_leaving}
         if self._needed_at is None:  # after a restart nobody knows since when they are idle
             self._needed_at = [now] * len(own)
@@ -148,7 +151,7 @@ class Scaling:
 
     @staticmethod
     def _longest_idle(own: Mapping[str, Placed], executors: Mapping[str, Placed]) -> tuple[str, ...]:
-        """Return the idle executors, those of the node first that has been idle for the longest time."""
+        """Return the idle executors. Those on the node that has been idle for longest come first."""
         node_idle_s: dict[str, float] = {}
         for executor in executors.values():
             node_idle_s[executor.node] = min(executor.idle_s, node_idle_s.get(executor.node, math.inf))
