@@ -1,4 +1,4 @@
-# The image for Docker and Kubernetes:  docker build -f deploy/Dockerfile -t ray-sched:0.2.0 .
+# The image for Docker and Kubernetes:  docker build -f deploy/Dockerfile -t ray-sched .
 FROM python:3.11-slim-bookworm
 RUN useradd --create-home --uid 1000 --gid users ray && install -d -o ray -g users /store
 WORKDIR /home/ray

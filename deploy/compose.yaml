@@ -2,7 +2,7 @@
 #   docker compose -f deploy/compose.yaml up
 services:
   scheduler:
-    image: ray-sched:0.2.0
+    image: ray-sched
     build: {context: .., dockerfile: deploy/Dockerfile}
     init: true          # ends what functions leave behind
     shm_size: 1gb       # for large values
@@ -10,7 +10,7 @@ services:
     stop_grace_period: 50s                          # twice that, and 10 s
     volumes: ["store:/store"]
   client:
-    image: ray-sched:0.2.0
+    image: ray-sched
     depends_on: {scheduler: {condition: service_healthy}}
     environment: {RAY_SCHED_HOST: scheduler}
     volumes: ["../examples:/examples:ro"]

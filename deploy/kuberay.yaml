@@ -1,6 +1,6 @@
 # Starts a Ray cluster with a scheduler group on Kubernetes, through the KubeRay operator:
 #   kubectl apply -f deploy/kuberay.yaml
-# docs/deploy.md explains it. REGISTRY/ray-sched is the image of deploy/Dockerfile.
+# docs/deploy.md explains it. Replace REGISTRY and VERSION to name your image of deploy/Dockerfile.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
@@ -22,7 +22,7 @@ spec:
         terminationGracePeriodSeconds: 50  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
         containers:
           - name: ray-head
-            image: REGISTRY/ray-sched:0.2.0
+            image: REGISTRY/ray-sched:VERSION
             # KubeRay runs this, and then starts Ray in the same container. Only there can the group join Ray.
             command:
               - >-
@@ -60,7 +60,7 @@ spec:
         spec:
           containers:
             - name: ray-worker
-              image: REGISTRY/ray-sched:0.2.0
+              image: REGISTRY/ray-sched:VERSION
               env: &worker
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
@@ -78,7 +78,7 @@ spec:
         spec:
           containers:
             - name: ray-worker
-              image: REGISTRY/ray-sched:0.2.0
+              image: REGISTRY/ray-sched:VERSION
               env: *worker
               resources:
                 limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}

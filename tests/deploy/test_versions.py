@@ -10,7 +10,6 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-import ray_sched
 from ray_sched import local
 from ray_sched.cluster.ray_environment import NEWEST_RAY, OLDEST_RAY
 
@@ -24,7 +23,7 @@ INSTALLING = "\n".join(
     for file in (
         *(ROOT / name for name in ("cluster.yaml", "cluster-local.yaml", "README.md")),
         *(ROOT / "deploy").iterdir(),
-        *(ROOT / "docs").glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
     )
 )
 
@@ -51,8 +50,8 @@ def test_all_files_install_the_locked_version_of_ray() -> None:
     assert set(re.findall(r"\bray(?:\[default\])?==(\d[\d.]*\d)", INSTALLING)) <= {ray, local.LAST_VERSION}
 
 
-def test_the_image_has_the_version_of_the_package() -> None:
-    assert set(re.findall(r"REGISTRY/ray-sched:([\d.]+\d)", INSTALLING)) == {ray_sched.__version__}
+def test_no_image_repeats_the_version_of_the_package() -> None:
+    assert re.findall(r"ray-sched:\d.*", INSTALLING) == []
 
 
 def test_the_pages_name_the_versions_of_ray_that_are_accepted() -> None:
