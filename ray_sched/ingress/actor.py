@@ -77,8 +77,7 @@ class IngressActor:
 
     @ray.method(concurrency_group="events")
     def retire(self, address: Address) -> bool:
-        """From the Policy: an executor that has no work shall get no further calls. Returns False if it
-        has some."""
+        """From the Policy: send an idle executor no further calls. Returns False if it cannot leave now."""
         return self._in_loop(lambda now: self._loop.executors.retire(address, now))
 
     @ray.method(concurrency_group="events")
@@ -88,7 +87,7 @@ class IngressActor:
 
     @ray.method(concurrency_group="events")
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:
-        """From the Policy: the keys that are cached at each IP address."""
+        """From the Policy: the store keys that are cached at each IP address."""
         self._loop.mailbox.put(lambda now: self._loop.executors.set_cached_keys(keys))
 
     @ray.method(concurrency_group="events")
@@ -103,12 +102,12 @@ class IngressActor:
         return self._in_loop(lambda now: self._loop.executors.statuses())
 
     def ended_programs(self, programs: set[str]) -> set[str]:
-        """Return those of the programs that do not run."""
+        """Return which of these programs are not running."""
         is_running = self._loop.calls.programs.is_running
         return self._in_loop(lambda now: {program for program in programs if not is_running(program)})
 
     def handed_over_keys(self, dags: list[str]) -> dict[str, set[str]]:
-        """As `HandedOver.latest_keys`."""
+        """Return the store keys of each DAG's latest results: see `HandedOverCalls.latest_keys`."""
         return self._in_loop(lambda now: self._loop.calls.owner.handed_over.latest_keys(dags))
 
     def ready(self) -> dict[str, Any]:
@@ -129,19 +128,19 @@ class IngressActor:
         return self._in_loop(lambda now: self._loop.calls.takes_calls)
 
     def recent_calls(self, most: int) -> list[CallReport]:
-        """As `call_reports.recent_calls`."""
+        """Return the latest, the running and the first waiting calls: see `call_reports.recent_calls`."""
         from ray_sched.ingress import call_reports
 
         return self._report(lambda now: call_reports.recent_calls(self._loop.calls.owner, most, now))
 
     def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
-        """As `call_reports.ended_calls`."""
+        """Return how many calls have ended, and the latest of them: see `call_reports.ended_calls`."""
         from ray_sched.ingress import call_reports
 
         return self._short_report(lambda now: call_reports.ended_calls(self._loop.calls.owner, after, now))
 
     def one_call(self, name: str) -> CallReport | None:
-        """As `call_reports.one_call`."""
+        """Return the report of a call, by its id or idempotency key; None if it is not known."""
         return self._short_report(lambda now: self._loop.calls.one_call(name, now))
 
     def samples(self) -> list[Sample]:
@@ -149,11 +148,11 @@ class IngressActor:
         return list(self._loop.samples())
 
     def why(self, name: str) -> ActorTrace:
-        """Return what is known about a call, a result's key, a function, a DAG, an executor or a request."""
+        """Return what is known about a call, a store key, a function, a DAG, an executor or a request."""
         return self._report(lambda now: self._loop.calls.why(name, now))
 
     def drain(self) -> int:
-        """As `CallOwner.drain`."""
+        """Begin to drain, if that has not begun. Return how many calls still run."""
         return self._in_loop(self._loop.calls.drain)
 
     def stop(self) -> None:
@@ -161,8 +160,7 @@ class IngressActor:
         self._loop.stop()
 
     def _in_loop(self, action: Callable[[float], T]) -> T:
-        """Run something in the loop's thread, and return its result. Raises TimedOutError, and what it
-        raises."""
+        """Run an action in the loop's thread, and return its result. Raises its error, or TimedOutError."""
         done: Future[T] = Future()
 
         def act(now: float) -> None:
@@ -174,7 +172,7 @@ class IngressActor:
         return self._result_of(act, done)
 
     def _report(self, report: Callable[[float], Work[T]]) -> T:
-        """As `_in_loop`, for a report about calls, which is made in slices."""
+        """Make a report about calls in the loop's thread, in slices, and return it."""
         done: Future[T] = Future()
         calls = self._loop.calls
         work = calls.when_restored(report)

@@ -45,7 +45,7 @@ MAX_RETRIES_SHOWN: Final = 20
 MAX_INPUTS_SHOWN: Final = 3
 MAX_LOCKS_SHOWN: Final = 20
 SAME_TIME_S: Final = 0.01
-"""A time changes by less on its way to the disk and back."""
+"""Times that differ by less count as equal. A time changes a little on its way to the disk and back."""
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
@@ -61,7 +61,7 @@ _EVENTS: Final = {
 
 
 class CallReport(NamedTuple):
-    """Times are Unix seconds, or 0 for what has not happened."""
+    """The state of one call. Times are Unix seconds, or 0 for what has not happened."""
 
     id: str
     name: str
@@ -70,23 +70,23 @@ class CallReport(NamedTuple):
     the end."""
     came_at: float
     sent_at: float = 0.0
-    """When its first attempt began."""
+    """When the call's first attempt began."""
     ended_at: float = 0.0
     attempts: int = 0
-    """How many have begun."""
+    """How many attempts have begun."""
     executors: tuple[str, ...] = ()
-    """Those of its latest attempt."""
+    """The executors of the latest attempt."""
     error: str = ""
-    """If it waits for a further attempt, that of the last one."""
+    """The call's error. If the call waits for a further attempt, the error of the last attempt."""
     next_attempt_at: float = 0.0
-    """When its pause ends."""
+    """When the call's pause ends."""
     is_dag: bool = False
     is_json: bool = False
-    """Whether its result is JSON, or BYTES."""
+    """True if the result is JSON, or BYTES."""
     awaited_key: str = ""
-    """Where original executors store its result, for as long as the Ingress expects that."""
+    """The store key at which original executors store the result, while the Ingress expects that."""
     waits_for: str = ""
-    """If it is held: for what."""
+    """What the call waits for, if it is held."""
     progress: Progress | None = None
 
 
@@ -139,7 +139,7 @@ def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:
 def recent_calls(owner: CallOwner, most: int, now: float) -> Work[list[CallReport]]:
     """Return the calls that have come or ended last, those that run, and the first ones that wait.
 
-    `most` limits each of these.
+    `most` limits the number of latest and running calls. `MAX_WAITING_SHOWN` limits the waiting ones.
     """
     table = owner.table
     latest = reversed(table.calls.values()), reversed(table.forgotten), reversed(table.latest_ended)
@@ -163,7 +163,7 @@ def recent_calls(owner: CallOwner, most: int, now: float) -> Work[list[CallRepor
 
 
 def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[CallReport]]:
-    """Return how many calls have ended, and the latest ones of those that followed the first `after`."""
+    """Return how many calls have ended, and reports of the latest ones, without the first `after` calls."""
     reports, number = [], owner.table.ended
     for call in reversed(owner.table.latest_ended):
         if number <= after:
@@ -174,7 +174,7 @@ def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[Cal
 
 
 def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
-    """Return a call that is in the table by its id or key, or one that has left it a short time ago."""
+    """Return a call by its id or idempotency key. A call that has just left the table is found by its id."""
     forgotten = owner.table.forgotten
     call = owner.find(name) or next((each for each in reversed(forgotten) if _has_id(each, name)), None)
     if call is None or call.header.is_step:
@@ -211,7 +211,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
 
 
 def _state_and_error(owner: CallOwner, call: Call) -> tuple[str, str]:
-    """Return these fields of a `CallReport`. The history has them also for a call that has left the table."""
+    """Return the `state` and `error` of a `CallReport`. They also work for a call that has left the table."""
     for each in call.history():
         if isinstance(each.state, Ended):
             return _ENDS.get(each.state.kind, "failed"), each.state.error
@@ -242,7 +242,7 @@ def _waits_for_memory(backlog: Unread) -> str:
 
 
 def _begins(call: Call) -> Iterator[float]:
-    """Yield when a call's attempts began. A run that was returned is none."""
+    """Yield when a call's attempts began. A run that was returned does not count."""
     following = ""
     for each in call.history():
         if each.event in _BEGINS and following not in (events.RETURN, events.HOLD):
@@ -287,7 +287,10 @@ def trace(
     supply: Supply,
     now: float,
 ) -> Work[ActorTrace]:
-    """Return what is known about a call, a key, a function, a DAG, an executor or a request."""
+    """Return what is known about a name.
+
+    It may name a call, an idempotency key, a store key, a function, a DAG, an executor or a request.
+    """
     found = (yield from _named(owner, name))[-MAX_FOUND:]
     lines = [line for call in _without_copies(found) for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
@@ -307,7 +310,7 @@ def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
     """Return the calls that a name stands for, the latest last. The search ends with `MAX_FOUND`."""
     table = owner.table
     one = owner.find(name)
-    if one is not None and not one.has_ended:  # the page asks each second
+    if one is not None and not one.has_ended:  # a fast path, because the web page asks each second
         return [one, *_forgotten_steps(owner, one), *owner.dag_runs.steps_of(one)]
     is_id = one is not None and _has_id(one, name)
     latest_first = [one] if one and is_id else [*reversed(table.calls.values())]
@@ -455,5 +458,5 @@ def _verdict(ended: Ended) -> str:
 
 
 def _without_text(error: str) -> str:
-    """Return the class of a function's error. Its text may be private."""
+    """Return only the class of a function's error, because its text may be private."""
     return error.partition(": ")[0]

@@ -53,10 +53,12 @@ log = logging.getLogger(__name__)
 
 SCOPES: Final = {cb.RUNNING: pb.Cancellation.RUNNING, cb.STREAM: pb.Cancellation.STREAM}
 MAP_SUFFIX: Final = f"{GENERATED_MARK}several"
-"""Clients of 0.2 add it to a function's name for several items of a map."""
+"""The suffix that clients of 0.2 add to a function's name for several items of a map."""
 ONE_BY_ONE: Final = dumps(([], {}, None))
-"""The answer that makes them call for each item: no results, no errors, no run time. After an error they
-would register the function again, and may deadlock."""
+"""The answer that makes a client of 0.2 send one call for each item: no results, errors or run time.
+
+After an error instead, the client would register the function again, and might deadlock.
+"""
 
 
 @dataclass(slots=True)
@@ -65,15 +67,18 @@ class _Submitted:
 
     refusals: Refusals = field(default_factory=list)
     kept: list[str] = field(default_factory=list)
-    """The ids of jobs, and of calls with keys."""
+    """The ids of jobs, and of calls with idempotency keys."""
     holder_id: str = ""
-    """The id of the call that has the last key."""
+    """The id of the call that has the request's last idempotency key."""
     joined: dict[str, str] = field(default_factory=dict)
-    """As in `GenericResponse`."""
+    """For each call that has joined another by its idempotency key, the id of that other call."""
 
 
 class CallRequests:
-    """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
+    """Handles the requests about calls.
+
+    Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later.
+    """
 
     def __init__(
         self,
@@ -116,7 +121,7 @@ class CallRequests:
         return self._accept_later(peer, "")
 
     def _take_batch(self, batch: pb.Batch, size: int, turn: bytes, submitted: _Submitted, now: float) -> None:
-        """`size` is that of the whole request."""
+        """Check and submit one batch of calls. `size` is the size of the whole request."""
         ids, arguments = batch.ids[:], batch.arguments[:]
         try:
             self._check_batch(batch, ids, size)
@@ -170,15 +175,18 @@ class CallRequests:
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
         if header.key:
-            with contextlib.suppress(RaySchedError):  # the id was known, so its key was not checked
+            # the id was known, so its idempotency key was not checked
+            with contextlib.suppress(RaySchedError):
                 holder = owner.results.keys.holder(header)
                 submitted.holder_id = holder.id if holder else ""
                 if holder is not None:
                     submitted.joined.update({id: holder.id for id in ids if id not in owner.table.calls})
 
     def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
-        """Return the ids that neither the table nor the disk has. Raises RaySchedError if they have no
-        place."""
+        """Return the ids that neither the table nor the disk has.
+
+        Raises RaySchedError if their DAG does not exist, or the disk has no room for them.
+        """
         owner = self._owner
         self._ledger.prepare(header, ids, now)
         new = [id for id in ids if id not in owner.table.calls]
@@ -219,7 +227,10 @@ class CallRequests:
         self._cancel(message.ids, message.scope, peer, now)
 
     def _cancel(self, names: Iterable[str], scope: pb.Cancellation.Scope, peer: Peer, now: float) -> None:
-        """The reply says whether a call was still waiting. For a job, it comes when that is on the disk."""
+        """Cancel calls, and reply whether one was still waiting.
+
+        For a job, the reply waits for the commit.
+        """
 
         def on_done(reached: Reached) -> None:
             found = "" if reached else NONE_OPEN
@@ -316,7 +327,7 @@ class CallRequests:
         return self._on_original(parse(cb.DagCall, body), body, "dag_calls", peer, now)
 
     def on_queued_call(self, body: bytes, now: float) -> None:
-        """A call on a port without replies. A refusal is stored as its result."""
+        """Accept a call from a push port. Such a port has no reply, so a refusal is stored as the result."""
         call = parse(cb.FunctionCall, body)
         try:
             self.submit_original(call, body, "queued_calls", b"", now)
@@ -333,7 +344,10 @@ class CallRequests:
         self._owner.continue_dag(continuation, now)
 
     def list_open(self, names: Iterable[str], now: float) -> bytes:
-        """Return a `StringSet` with those ids, keys and keys of results whose calls are open."""
+        """Return a `StringSet` with the names whose calls are open.
+
+        A name is an id, an idempotency key, or the store key of a result.
+        """
         found = {name: self._ledger.find(name.removeprefix(ONCE), now) for name in names}
         unfinished = [name for name, call in found.items() if call is not None and not call.has_ended]
         return shared_pb2.StringSet(keys=unfinished).SerializeToString()
@@ -368,7 +382,7 @@ class CallRequests:
     # --- checks and replies ---
 
     def _checked(self, header: Header) -> Header:
-        """Raise BadMessageError for a wrong name or address."""
+        """Return the header. Raises BadMessageError for a wrong name, option or address."""
         if not header.is_checked:
             fields = header.fields
             if not header.name and not header.is_dag:
@@ -393,7 +407,9 @@ class CallRequests:
         check_response_address(reply_to)
 
     def _check_continuations(self, continuation: cb.Continuation) -> None:
-        """Their port has no replies, so their addresses are checked with the first call."""
+        """Check the reply addresses of continuations with the first call, because their port has no
+        replies.
+        """
         while continuation.ByteSize():
             call = continuation.call
             if address := call.reply_to or call.response_address:
@@ -401,7 +417,10 @@ class CallRequests:
             continuation = call.continuation
 
     def _accept_later(self, peer: Peer, response_id: str) -> bytes | None:
-        """Return the reply, unless the client numbers its requests: then it gets one for many of them."""
+        """Return the reply that accepts a request, or None if it is sent later.
+
+        A client that numbers its requests gets one reply for many of them: see `send_acceptances`.
+        """
         socket, envelope, _ = peer
         if len(envelope[1]) != len(ACCEPTED):
             return accepted(response_id)

@@ -28,7 +28,10 @@ class Cancelling:
         self._work = work
 
     def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[Reached]:
-        """Cancel calls by their ids or keys, blocks by their roots, and programs. Raises KvsError."""
+        """Cancel what the names stand for. Raises KvsError.
+
+        A name is a call's id, an idempotency key, a block's root, or a program's id.
+        """
         reached = Reached.NOTHING
         self._ledger.note_changes(self._work.now)
         for name in names:
@@ -44,14 +47,17 @@ class Cancelling:
         return reached
 
     def of_program(self, program: str, scope: Cancellation.Scope) -> Work[Reached]:
-        """Raises KvsError, but only for the id of a program's jobs."""
+        """Cancel all calls of a program. Raises KvsError only if `program` is the id that its jobs have."""
         began_at = self._work.now
         reached = yield from self._in_table(program, scope, lambda call: True)
         if program == detached(program):
             reached |= yield from self._shelved(program, scope)
 
         def is_missed(call: Call) -> bool:
-            """Between the slices, functions have made calls, and jobs have come from the disk."""
+            """Return whether the first pass may have missed a call.
+
+            Between the slices, functions may have made calls, and jobs may have come from the disk.
+            """
             return CANCEL not in call.marks and (call.header.depth > 0 or call.came_at <= began_at)
 
         if self._work.now > began_at:
@@ -72,8 +78,11 @@ class Cancelling:
     def _in_table(
         self, program: str, scope: Cancellation.Scope, is_meant: Callable[[Call], bool]
     ) -> Work[Reached]:
-        """The latest call comes first. Otherwise later calls would take the executors of earlier ones, or
-        fail for lack of their results."""
+        """Cancel a program's calls in the table, the latest first.
+
+        In the other order, later calls would take the executors of earlier ones, or fail for lack of their
+        results.
+        """
         reached, calls = Reached.NOTHING, [*self._owner.table.calls.values()]
         while calls:
             call = calls.pop()

@@ -19,15 +19,15 @@ NAMES: Final = (WAITING, *LOGS)
 
 
 def take_over(files: dict[str, Path], owner: CallOwner, now: float) -> None:
-    """Add the calls of the files, by name, to the table, before `CallOwner.restore`.
+    """Add the calls in these files to the table. Call this before `CallOwner.restore`.
 
-    Executors answer the calls in their own files. So only those need an error that may have been on their
-    way, or have a continuation. It gives way to a result.
+    Executors answer the calls that are in their own files. So a sent call needs an error only if it may have
+    been on its way, or has a continuation. A result takes precedence over that error.
     """
     seen: set[str] = set()
     for number, _, is_dag, _, key, body, *_ in _records(files[WAITING]):
         call = cb.DagCall.FromString(body) if is_dag else cb.FunctionCall.FromString(body)
-        id = call.id or (f"{key}.{number}" if key in seen else key)  # calls may share the key of a result
+        id = call.id or (f"{key}.{number}" if key in seen else key)  # calls may share a store key
         seen.add(id)
         if id not in owner.table.calls:
             header, arguments = split(call, body)

@@ -61,26 +61,30 @@ class ExecutorUpdates:
         self._events = events
         self._counts = counts
         self.is_restored = False
-        """Whether the owner has the calls of an earlier process. Executors repeat what they report before."""
+        """True once the owner has the calls of an earlier process. Executors repeat their earlier reports."""
         self._ended: set[Address] = set()
-        """The executors that have ended before that."""
+        """The executors that have ended before `is_restored` was set."""
         self._verdicts: dict[Address, int] = {}
-        """The processes whose deaths Ray has reported before that."""
+        """The processes whose deaths Ray has reported before `is_restored` was set."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
         self._connections: dict[Address, int] = {}
-        """The connection on which each original executor reports. Its statuses do not show a restart, but a
-        process keeps its connection for as long as it lives."""
+        """The connection on which each original executor reports.
+
+        Its statuses do not show a restart. A new connection does, because a process keeps its connection.
+        """
         self._unheard: set[Address] = set()
         """Original executors that got calls from an earlier Ingress, and have not reported to this one."""
         self._unpins: dict[Address, dict[bytes, None]] = {}
-        """Unpins that wait until an original executor has finished its one-shot call. It would read them
-        first and exit, and the call would be lost."""
+        """Unpins that wait until an original executor has finished its one-shot call.
+
+        Otherwise the executor would read them first and exit, and the call would be lost.
+        """
 
     # --- from executors ---
 
     def on_status(self, body: bytes, now: float, connection: int = -1) -> None:
-        """`connection` is the number of the connection on which the status came; -1 if that is not known."""
+        """Process a status. `connection` is the number of its connection; -1 if that is not known."""
         message = parse(internal_pb2.ThreadStatus, body)
         address, kind, is_ours = (message.ip, message.tid), kinds.of_status(message), bool(message.session)
         if not is_ours and len(body) > self._config.constants.max_control_bytes:
@@ -104,26 +108,26 @@ class ExecutorUpdates:
             self._connections[address] = connection
 
     def on_closed(self, connections: Container[int], now: float) -> None:
-        """Connections to the port for statuses were closed."""
+        """Handle the closing of connections to the port for statuses."""
         for address in [address for address, each in self._connections.items() if each in connections]:
             self._on_disconnected(address, now)
 
     def _on_other_connection(self, address: Address, now: float) -> None:
-        if address in self._connections:  # its machine has failed, so nobody has closed the earlier one
+        if address in self._connections:  # its machine has failed, so the earlier connection was never closed
             self._on_disconnected(address, now)
         elif address in self._unheard:
             self._unheard.remove(address)
             self._owner.handed_over.on_between_calls(address, now)
 
     def _on_disconnected(self, address: Address, now: float) -> None:
-        """The process of an original executor has ended. It gets no calls until the next one reports."""
+        """Handle the end of an original executor's process. It gets no calls until the next one reports."""
         del self._connections[address]
         self._table.suspect(address)
         self._out.give_up(address)
         self._on_ended(address, now)
 
     def on_restored(self, now: float) -> None:
-        """The owner has the calls of an earlier process."""
+        """Apply the events that had to wait until the owner had the calls of an earlier process."""
         self.is_restored = True
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)
@@ -145,7 +149,7 @@ class ExecutorUpdates:
             self._ended.add(address)
 
     def _status_of(self, message: internal_pb2.ThreadStatus, message_bytes: int) -> Status:
-        """Raises BadMessageError, NoResourcesError."""
+        """Check a status message, and convert it. Raises BadMessageError or NoResourcesError."""
         ip, tid, listed, utilization = message.ip, message.tid, message.functions, message.utilization
         if (ip, tid) not in self._table.executors:
             check_executor_address(ip, tid)
@@ -166,7 +170,7 @@ class ExecutorUpdates:
         )  # fmt: skip
 
     def _apply_status(self, status: Status, now: float) -> bool:
-        """Returns False for a late status from a process that has been replaced."""
+        """Apply a status. Return False for a late one from a process that has been replaced."""
         if self._table.is_from_old_process(status):
             return False
         end = self._table.missed_end(status)
@@ -194,8 +198,8 @@ class ExecutorUpdates:
     def remove_silent(self, now: float) -> None:
         """Remove the executors that have been silent for too long.
 
-        Original ones do not report while a function runs, so they get more time to finish their calls. For
-        the calls of ours see `core/calls/sessions.py`.
+        Original executors do not report while a function runs, so they get more time to finish their calls.
+        For the calls of our executors see `core/calls/sessions.py`.
         """
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d is silent and counts as gone", *address)
@@ -213,7 +217,7 @@ class ExecutorUpdates:
     # --- from the sender ---
 
     def flush(self, now: float) -> None:
-        """Send the messages of this turn, and take in what could not be sent."""
+        """Send the messages of this turn, and handle those that could not be sent."""
         for outcome, address, kind, message in self._out.flush(now):
             if outcome is SendOutcome.DROPPED:
                 self._on_unsent(kind, message)
@@ -230,7 +234,10 @@ class ExecutorUpdates:
                 )
 
     def _on_unsent(self, kind: str, message: bytes) -> None:
-        """The sender dropped a message. Only calls and schedules have a caller who waits."""
+        """Store an error for a call or a schedule that the sender has dropped.
+
+        Other messages have no caller.
+        """
         if kind == CALL:
             to = Destination.of_call(cb.FunctionCall.FromString(message))
         elif kind == SCHEDULE:
@@ -243,8 +250,10 @@ class ExecutorUpdates:
     # --- from other actors ---
 
     def send(self, sends: tuple[Send, ...], now: float) -> None:
-        """Send the Policy's pins and unpins, except to executors that have left in the meantime: their
-        successors must not get them."""
+        """Send the Policy's pins and unpins.
+
+        Executors that have left in the meantime are skipped, because their successors must not get them.
+        """
         for ip, tid, kind, message in sends:
             address = ip, tid
             if self._table.has_left(address):
@@ -268,10 +277,10 @@ class ExecutorUpdates:
             self._out.unpin(address, function, now)
 
     def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
-        """An executor's process has ended; `will_restart` says whether Ray restarts it. `pid` may be 0."""
+        """Handle the end of an executor's process. `will_restart` says if Ray restarts it. `pid` may be 0."""
         executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
-        # Only the successor knows why the process has ended, and which of several runs has started. On a busy
-        # machine it may take longer. Another machine may have failed, and then none comes.
+        # Only the successor knows why the process has ended, and which of several runs had started. On a busy
+        # machine the successor may be slow. If another machine has failed, no successor comes.
         if will_restart and address[0] == self._config.host:
             self._owner.sessions.on_alive(address, now)  # the successor gets a whole time-out
         elif will_restart and executor is not None and len(executor.runs) > 1:
@@ -282,7 +291,7 @@ class ExecutorUpdates:
                 self._verdicts[address] = pid
         if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
             executor.awaiting_status = (
-                True  # the next process was faster than Ray: only the Policy starts anew
+                True  # the next process has reported first: only the Policy must start again
             )
         elif executor is not None:
             self._table.relieve(address)
@@ -291,8 +300,10 @@ class ExecutorUpdates:
             self._on_ended(address, now)
 
     def retire(self, address: Address, now: float) -> bool:
-        """Send an executor no further calls before it leaves. Return False if it has work, or if its machine
-        has results that would be lost."""
+        """Send an executor no further calls before it leaves.
+
+        Return False if it has work, or if its machine has results that would be lost.
+        """
         executor, owner = self._table.executors.get(address), self._owner
         if executor is not None and (executor.runs or executor.others or executor.least_depth):
             return False
@@ -307,7 +318,7 @@ class ExecutorUpdates:
         return True
 
     def merge_locations(self, locations: list[tuple[str, Address]], now: float) -> None:
-        """Add what a peer says about the functions of executors, within the limits for both."""
+        """Add what a peer says about the functions of executors, within the limits for their numbers."""
         limits, table = self._config.constants, self._table
         accepted = []
         new: set[Address] = set()
@@ -334,7 +345,7 @@ class ExecutorUpdates:
         table.merge_locations(accepted, now)
 
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:
-        """Set the keys that are cached at each IP address."""
+        """Set the store keys that are cached at each IP address."""
         for ip, cached in keys.items():
             self._table.cached_keys.set(ip, cached)
 

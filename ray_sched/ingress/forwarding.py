@@ -24,15 +24,15 @@ from ray_sched.wire import ports
 from ray_sched.wire.codec import Reply, error_name, refusal
 
 MAX_FORWARDED: Final = 512
-"""Unanswered requests of each kind. Further ones are refused at once."""
+"""The most unanswered requests of each kind. Further ones are refused at once."""
 MAX_FORWARDED_BYTES: Final = 512 * 2**20
-"""Limit for the size of all these requests."""
+"""The limit for the size of the unanswered requests of each kind."""
 FLUSH_S: Final = 0.01
 """Time in which events are collected for a batch, unless one is urgent."""
 RETRY_S: Final = 0.2
 """Time after which a batch that failed is sent again."""
 MAX_EVENTS: Final = 50_000
-"""Events that wait while the Policy does not answer. The oldest are dropped."""
+"""The most events that wait while the Policy does not answer. The oldest are dropped."""
 REQUEST_THREADS: Final = 32
 """Threads for each kind of request, so that slow ones do not delay other kinds."""
 METHODS: Final = {
@@ -54,7 +54,7 @@ class Forwarded:
     peer: Peer
     deadline: float
     id: str
-    """For `ray-sched why`."""
+    """The request's id, for `ray-sched why`."""
 
 
 class _Method:
@@ -95,7 +95,7 @@ class RequestForwarding:
         self._on_registered = on_registered
         self._ids = RequestIds()
         self._waiting: dict[str, Forwarded] = {}
-        """By their ids."""
+        """The requests without a reply, by id."""
         self.took = Histogram("forwarded")
 
     def __len__(self) -> int:
@@ -184,7 +184,7 @@ class EventForwarding:
 
     @property
     def is_due(self) -> bool:
-        """Whether there is an event to send."""
+        """True if there is an event to send."""
         return bool(self._events or self._sending)
 
     def add(self, event: Event, *, urgent: bool = False) -> None:

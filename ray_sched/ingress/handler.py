@@ -61,29 +61,29 @@ log = logging.getLogger(__name__)
 
 MAX_DEFERRED: Final = 100_000
 BYTES_PER_CALL: Final = 50
-"""To estimate how many calls a request has."""
+"""The assumed size of a call, to estimate how many calls a request has."""
 READING_COST: Final = 5
-"""Reading a record of the journal takes about as long as restoring so many calls."""
+"""Reading a record of the journal takes about as long as restoring this many calls."""
 T = TypeVar("T")
 
 
 class Outside(JobOutside, Protocol):
-    """What needs sockets, threads or other actors."""
+    """The operations that need sockets, threads or other actors."""
 
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
-        """As `ResultWriter.write`."""
+        """Write results and fallback errors to the store: see `ResultWriter.write`."""
 
     def remove(self, key: str) -> None:
-        """Remove a key from the store."""
+        """Remove a store key."""
 
     def probe(self, address: Address) -> None:
-        """As `Effects.probes` says."""
+        """Connect to a silent executor. If it greets, call `Sessions.on_alive`."""
 
     def check_programs(self, missing: Sequence[Program]) -> None:
-        """Find out whose addresses refuse connections, and then call `programs.refused`."""
+        """Call `programs.refused` for each of these programs whose address refuses connections."""
 
     def remove_shared(self, program: str) -> None:
         """Remove the values that a program has shared."""
@@ -93,13 +93,13 @@ class Files(NamedTuple):
     journal: StoreJournal
     programs: PendingRecords[Program]
     earlier: dict[str, Path]
-    """See `earlier_files.py`."""
+    """The files of an Ingress of 0.2, by name: see `earlier_files.py`."""
     jobs: JobFile
-    """It is opened when the store runs."""
+    """The file of jobs. It is opened later, when the store runs."""
 
     @classmethod
     def open(cls, path_of: Callable[[str], Path], config: Config) -> Files:
-        """Raises OSError."""
+        """Open the Ingress's files. Raises OSError."""
         jobs = JobFile(config.kvs.path or str(path_of(SCRATCH_FILE)), is_durable=bool(config.kvs.path))
         earlier = {name: path_of(name) for name in earlier_files.NAMES}
         journal = StoreJournal(path_of("table"), jobs)
@@ -132,7 +132,7 @@ class CallHandler:
         """Set when all executors and DAGs are known. Then the calls of the journal go on."""
         self.knows_executors = self.knows_dags = self._is_synced = self._is_restoring = False
         self._deferred: deque[tuple[float, Callable[[float], None], Peer, int]] = deque()
-        """Requests that came before that: the deadline, what handles it, who waits, and the size."""
+        """Requests that came before `synced` was set: the deadline, the handler, the peer, and the size."""
         self._deferred_pushes: deque[Callable[[float], None]] = deque(maxlen=MAX_DEFERRED)
         self._updates = Subscriber()
         self._registered_us = 0
@@ -142,7 +142,7 @@ class CallHandler:
         self._sent_before = 0
         self._supply: Supply = {}
         self.history = Ring(config.constants.remembered)
-        """Of the requests that the Scheduler got."""
+        """The history of the requests that were forwarded to the Scheduler."""
         self.history.on_entry = entry_logger(log, logging.DEBUG)
         self.work = LongWork()
         self.programs = Programs(files.programs, now)
@@ -162,7 +162,7 @@ class CallHandler:
         self._functions.replicas.is_running = self.programs.is_running
         self._wants_replicas = False
         for kind in config.kinds if config.ray_address else config.executor.kinds:
-            self._dispatcher.to_add[kind] = ""  # until the Policy says more
+            self._dispatcher.to_add[kind] = ""  # until the Policy reports the supply
         self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
@@ -179,7 +179,7 @@ class CallHandler:
 
     @property
     def is_due(self) -> bool:
-        """Whether there is something to do soon, even if no messages come."""
+        """True if there is something to do soon, even if no messages come."""
         return bool(self.requests.accepted or self._deferred or self.waiting_calls)
 
     def due_at(self) -> float:
@@ -197,7 +197,7 @@ class CallHandler:
     # --- effects ---
 
     def flush(self, now: float) -> None:
-        """Send the calls for which there is room, and all that the events since the last time have caused."""
+        """Send the calls for which there is room, and carry out the effects of all events so far."""
         owner = self.owner
         self.work.go_on(now)
         if self._is_restoring:
@@ -223,7 +223,7 @@ class CallHandler:
             self._report_replicas(now)
 
     def _send_messages(self, now: float) -> None:
-        """Send answers and runs. The journal has to have their causes."""
+        """Send answers and runs. The journal must already have the changes that cause them."""
         effects, out = self.owner.effects, self._out
         if effects.to_callers:
             for address, parts in effects.to_callers:
@@ -296,7 +296,7 @@ class CallHandler:
         others = detached(program)
         for calls in in_slices([*self.owner.table.calls.values()]):
             if any(program_of(call.id) == others and call.arguments for call in calls):
-                return  # the store keeps the values that jobs use
+                return  # jobs may use the shared values, so they stay
             yield len(calls)
         self._outside.remove_shared(program)
 
@@ -312,14 +312,14 @@ class CallHandler:
         self._sent_before = self._dispatcher.sent
 
     def drain(self, now: float) -> int:
-        """As `CallOwner.drain`."""
+        """Begin to drain, once the table is restored. Return how many calls still run."""
         while self._is_restoring:
             self.work.go_on(now)
         self.work.start(self.owner.begin_drain(now), now)
         return self.owner.drain(now)
 
     def stop(self, now: float) -> None:
-        """As `CallOwner.stop`."""
+        """End the remaining calls, and send their answers: see `CallOwner.stop`."""
         while self._is_restoring or self.owner.mode.is_turning_away:
             self.work.go_on(now)
         self.jobs.take_back(now)
@@ -327,7 +327,7 @@ class CallHandler:
         self.flush(now)
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
-        """Tell the Policy how many executors the calls can use, for as long as there are calls."""
+        """Send the Policy how many executors the calls can use, for as long as there are calls."""
         needed = needed_by_calls(self._dispatcher.waiting, self.table, self._dispatcher.plans, now)
         self._sent_before = self._dispatcher.sent
         if needed != self._reported or (needed and repeats):
@@ -335,31 +335,31 @@ class CallHandler:
             self._reported = needed
 
     def _report_replicas(self, now: float) -> None:
-        """Tell the Policy which functions with `setup` need pins, for as long as there are any."""
+        """Send the Policy which functions with `setup` need pins, for as long as there are any."""
         wanted = self._functions.wanted(now)
         if wanted is not None or self._wants_replicas:
             self._events.add(wanted or ReplicasWanted({}), urgent=True)
         self._wants_replicas = wanted is not None
 
     def on_supply(self, supply: Supply) -> None:
-        """The Policy says how many executors there are, and whether further ones may start."""
+        """Note the Policy's report of how many executors there are, and whether further ones may start."""
         self._supply = supply
         self._dispatcher.to_add = to_add_of(supply)
 
     # --- requests ---
 
     def on_program(self, id: str, address: str, name: str, connection: int, now: float) -> None:
-        """A program reports that it runs, perhaps after it was taken for dead."""
+        """Note that a program runs. It may have been taken for dead."""
         self.programs.reported(id, address, name, connection, now)
         self.owner.results.callers.admit(id)
 
     def on_goodbye(self, id: str, now: float) -> None:
-        """A program ends normally."""
+        """Note that a program ends normally."""
         self.programs.said_goodbye(id)
         self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:
-        """Send a reply that took longer."""
+        """Send a delayed reply."""
         if reply.reason:
             count_refusal(self._counts, reply)
         self._outside.reply(peer, reply)
@@ -384,7 +384,7 @@ class CallHandler:
         return handle_or_defer
 
     def pushed_when_synced(self, handle: Callable[[bytes, float], None]) -> Callable[[bytes, float], None]:
-        """The same for a port without replies. Its messages wait as long as it takes."""
+        """Like `when_synced`, for a port without replies. Its messages wait without a time-out."""
 
         def handle_or_defer(body: bytes, now: float) -> None:
             if self._is_synced and not self._deferred_pushes:
@@ -395,7 +395,7 @@ class CallHandler:
         return handle_or_defer
 
     def list_or(self, forward: Handle) -> Handle:
-        """Return the handler of list requests. Clients of 0.2 ask with them which calls are open."""
+        """Return the handler of list requests. Clients of 0.2 also use these to ask which calls are open."""
 
         def list_open(body: bytes, peer: Peer, now: float) -> bytes:
             return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
@@ -478,7 +478,7 @@ class CallHandler:
             yield 1
 
     def _restore(self, now: float) -> Work[None]:
-        """Go on with the calls of an earlier process. Until its end, nothing is sent or written for them."""
+        """Restore the calls of an earlier process. Nothing is sent or written for them until this ends."""
         owner = self.owner
         try:
             for records in self._files.journal.records():
@@ -529,7 +529,7 @@ class CallHandler:
         }
 
     def one_call(self, name: str, now: float) -> call_reports.CallReport | None:
-        """As `call_reports.one_call`, also for a job that is only a row."""
+        """Return the report of a call, also of a job that is only a row: see `call_reports.one_call`."""
         self._ledger.find(name, now)
         return call_reports.one_call(self.owner, name, now)
 

@@ -1,4 +1,4 @@
-"""Tells clients that the Ingress still works on their requests, so that they do not time out.
+"""Notifies clients that the Ingress still works on their requests, so that they do not time out.
 
 `client/transport/deadlines.py` is the other side.
 """
@@ -13,7 +13,7 @@ from ray_sched.wire.codec import ACCEPTED, WORKING
 
 Handle = Callable[[bytes, Peer, float], "AnyReply | None"]
 USUAL_S: Final = 0.2
-"""A client hears nothing about a request that is answered within this time."""
+"""No `WORKING` message is sent for a request that is answered within this time."""
 
 
 class HeldRequests:
@@ -21,7 +21,7 @@ class HeldRequests:
 
     def __init__(self) -> None:
         self._since: dict[tuple[Any, bytes, bytes], float] = {}
-        """By socket, client and number."""
+        """When each request came, by socket, client and number."""
 
     def following(self, handle: Handle) -> Handle:
         """Return a handler that notes the requests to which `handle` replies later."""
@@ -44,7 +44,7 @@ class HeldRequests:
         return handle_and_note
 
     def on_reply(self, peer: Peer, body: bytes) -> None:
-        """A later reply is sent."""
+        """Stop tracking the requests that a delayed reply answers."""
         socket, (client, number, *_), _ = peer
         numbers, size = body if number == ACCEPTED else b"", len(ACCEPTED)
         for each in [number, *(numbers[at : at + size] for at in range(0, len(numbers), size))]:

@@ -1,8 +1,8 @@
-"""The SQLite tables of jobs, keys, schedules and limits.
+"""The SQLite tables of jobs, idempotency keys, schedules and limits.
 
 They are in the file of the embedded store. So a commit that is synced makes the store's earlier writes
-durable, too, and the store can see in `uses` which keys it has to keep. With an Anna they have a file of
-their own.
+durable, too, and the store can see in `uses` which store keys it has to keep. With an Anna they have a file
+of their own.
 
 Three connections serve three threads: the loop reads single rows, one thread commits, and one makes lists.
 """
@@ -73,28 +73,30 @@ _UPDATES: Final = ", ".join(
     if name != "accepted_at"
 )
 _EARLIER: Final = "accepted_at = min(accepted_at, excluded.accepted_at)"
-"""A time from when the clock was ahead would keep a shelved job from being due."""
+"""Keeps the earlier time. A time from when the clock was ahead would keep a shelved job from being due."""
 MAX_PARAMETERS: Final = 999
-"""Of one statement, before SQLite 3.32."""
+"""The most parameters of one statement, before SQLite 3.32."""
 ROWS_AT_ONCE: Final = MAX_PARAMETERS // len(Row._fields)
-"""In one statement. Each statement has to win the GIL back from the loop."""
+"""The rows in one statement. Fewer statements are faster, since each must win the GIL back from the loop."""
 IDS_AT_ONCE: Final = MAX_PARAMETERS // 2
 EXPIRED_AT_ONCE: Final = 2000
 MAX_PAGE: Final = 1000
 MAX_PAGE_BYTES: Final = 1 << 23
 USES_KEPT_S: Final = 86_400.0
 ROOM_BYTES: Final = RESERVE_BYTES + (1 << 20)
-"""New jobs leave so much of the disk to the jobs that are accepted, and to their results."""
+"""The disk space that new jobs must leave free for accepted jobs and their results."""
 
 
 class Stamp(NamedTuple):
-    """Names a durable file and the state of its jobs. The defaults stand for all files that are not."""
+    """Identifies a durable file and the state of its jobs. The defaults stand for any file that is not
+    durable.
+    """
 
     inode: int = 0
     start: str = ""
-    """Random for each `JobFile.open`. Empty until the first commit."""
+    """A random name for each `JobFile.open`. Empty until the first commit."""
     commits: int = 0
-    """Since that start."""
+    """The number of commits since that `start`."""
 
     def follows(self, earlier: Stamp) -> bool:
         """Return whether this is the same file, in that state or a later one of the same start."""
@@ -110,7 +112,7 @@ class JobFile:
         self._connections: list[SharedConnection] = []
         self._log = -1
         self.stamps: tuple[Stamp, ...] = (Stamp(),)
-        """The file's stamp. Until the first commit, the one of this start follows."""
+        """The file's stamp. Until the first commit, a second stamp follows it: that of this start."""
 
     @property
     def is_open(self) -> bool:
@@ -123,7 +125,8 @@ class JobFile:
                 for _ in range(3):
                     self._connections.append(self._connect())
                 self._reader, self._writer, self._lister = self._connections
-                if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_stamp'"):  # it may be full
+                # write only if needed: the disk may be full
+                if not self._read("SELECT 1 FROM sqlite_master WHERE name = 'job_stamp'"):
                     with self._writer.transaction():
                         for statement in TABLES:
                             self._writer.execute(statement)
@@ -153,7 +156,7 @@ class JobFile:
             self._log = -1
 
     def remove(self) -> None:
-        """Delete a file that no store shares."""
+        """Delete the file. Call this only if no store shares it."""
         for suffix in ("", *SUFFIXES):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self.path + suffix)
@@ -188,7 +191,10 @@ class JobFile:
         return next(iter(self._rows(f"WHERE {condition} ORDER BY number DESC LIMIT 1", key, scope)), None)
 
     def unshelved(self) -> Iterator[Row]:
-        """The rows are read one by one, with the connection for lists: none is made during a start."""
+        """Yield the open rows that are not shelved.
+
+        This uses the connection for lists, idle during a start.
+        """
         sql = (
             f"SELECT {_COLUMNS} FROM jobs "
             "WHERE number IN (SELECT number FROM jobs WHERE state = 'running' UNION ALL "
@@ -207,7 +213,7 @@ class JobFile:
         )
 
     def shelved_of(self, program: str, after: str, most: int) -> list[str]:
-        # The ids of a program begin with its own and "-", and "." is the next character.
+        # The ids of a program's calls begin with the program's id and "-", and "." is the next character.
         sql = "SELECT id FROM jobs WHERE id > ? AND id < ? AND +state = 'waiting' AND is_shelved ORDER BY id"
         return [id for (id,) in self._read(f"{sql} LIMIT ?", after or f"{program}-", f"{program}.", most)]
 
@@ -236,11 +242,11 @@ class JobFile:
         return bool(self._read(f"{_EXPIRED} LIMIT 1", unix_s))
 
     def has_value(self, key: str) -> bool:
-        """Return whether the store that shares this file has a key."""
+        """Return whether the store that shares this file has a store key."""
         return bool(self._read("SELECT 1 FROM parts WHERE key = ? LIMIT 1", key))
 
     def check_room(self, size: int) -> None:
-        """Raise KvsError unless the disk, or the file itself, has room for new jobs of so many bytes."""
+        """Raise KvsError unless the disk, or the file itself, has room for new jobs of this size."""
         with self._as_kvs_error():
             disk = os.statvfs(self.path)
         if disk.f_bavail * disk.f_frsize < ROOM_BYTES + 2 * size:
@@ -309,7 +315,7 @@ class JobFile:
     # --- for the thread that makes lists ---
 
     def interrupt_lists(self) -> None:
-        """Let the present statement fail. Any thread may call it."""
+        """Interrupt the statement that is making a list. Any thread may call this."""
         if self.is_open:
             self._lister.interrupt()
 
@@ -324,8 +330,10 @@ class JobFile:
             return {*self._lister.execute(sql)}
 
     def ahead_of(self, unix_s: float) -> Iterator[Row]:
-        """Yield the rows that have ended after a time, or are shelved until after it. Of their bytes they
-        have only the header, and the answer while they wait."""
+        """Yield the rows that have ended after a time, or are shelved until after it.
+
+        They have no inputs and arguments, and only waiting rows have their answer.
+        """
         answer = "CASE WHEN ended_at THEN x'' ELSE answer END"
         sql = (
             f"SELECT {', '.join(Row._fields[:-4])}, {answer}, x'', header, x'' FROM jobs "
@@ -335,7 +343,7 @@ class JobFile:
             yield from map(Row._make, found)
 
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
-        """Return rows without inputs and arguments, and `JobPage.next_page`. Headers are read for notes."""
+        """Return rows without inputs and arguments, and `JobPage.next_page`. Only notes need the headers."""
         most, order = min(request.limit or MAX_PAGE, MAX_PAGE), "<" if request.newest_first else ">"
         function, numbers = request.function, self._numbers_of(request.ids[:])
         optional: list[tuple[Any, str, list[Any]]] = [
@@ -375,7 +383,7 @@ class JobFile:
 
 
 _HOLD: Final = "INSERT OR IGNORE INTO uses VALUES (?, ?, 0)"
-"""A row holds a large argument with its id in the place of a program, and for no time beyond its own."""
+"""Lets a row hold a large argument. The row's id stands for the program, and the use ends with the row."""
 _LET_GO: Final = "DELETE FROM uses WHERE key = ? AND program = ?"
 _WINDOW_S: Final = "(SELECT window_s FROM limits WHERE name = ?1)"
 _OLD_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - {_WINDOW_S}"

@@ -38,12 +38,12 @@ log = logging.getLogger(__name__)
 LAZY_S: Final = 0.01
 AFTER_FAILURE_S: Final = 1.0
 SETTLE_S: Final = 2.0
-"""Longest time that a request waits for the store to take the results of jobs that have ended before it."""
+"""The longest time that a request waits for the store to take the results of jobs that have ended."""
 USES_PERIOD_S: Final = 3600.0
 
 InLoop = Callable[[Callable[[float], Any]], None]
 Waiter = Callable[[RaySchedError | None, float], None]
-"""Gets the error of a commit, if it has failed, and the time."""
+"""A callback for a commit. It gets the commit's error or None, and the time."""
 Message = tuple[Address, bytes, bytes]
 
 
@@ -51,10 +51,10 @@ class JobOutside(Protocol):
     def reply(self, peer: Peer, reply: Reply) -> None: ...
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
-        """Remove keys from the store, and call a function in the loop, also if that has failed."""
+        """Remove store keys, and then call a function in the loop, even if the removal has failed."""
 
     def keep_dags(self, names: Sequence[str]) -> None:
-        """Keep the DAGs among these functions and DAGs from expiring."""
+        """Restart the time to live of the DAGs with these names. Names of functions are ignored."""
 
 
 class DiskThread:
@@ -82,7 +82,10 @@ class DiskThread:
 
 
 class JobHandler:
-    """Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later."""
+    """Commits the changes of jobs, and handles the requests about jobs.
+
+    Each `on_` method raises RaySchedError to refuse a request, and returns None if it replies later.
+    """
 
     def __init__(
         self, config: Config, owner: CallOwner, file: JobFile, outside: JobOutside, counts: Counts,
@@ -101,9 +104,9 @@ class JobHandler:
         self._send = send
         self._commits, self._lists = DiskThread("job-commits", in_loop), DiskThread("job-lists", in_loop)
         self._waiters: list[Waiter] = []
-        """For the next commit."""
+        """The callbacks that wait for the next commit."""
         self._committing: list[Waiter] | None = None
-        """For the one that is under way."""
+        """The callbacks that wait for the commit under way; None if there is no such commit."""
         self._unsettled: deque[tuple[float, Waiter]] = deque()
         self._at_gates: list[tuple[int, Message]] = []
         self._lazy_at = math.inf
@@ -127,12 +130,12 @@ class JobHandler:
         self.due_at = -math.inf
 
     def when_settled(self, waiter: Waiter, now: float) -> None:
-        """The same, including the ends of jobs whose results are on their way to the store."""
+        """Like `after_commit`, but also wait for ended jobs whose results are on their way to the store."""
         self._unsettled.append((now, waiter))
         self.due_at = -math.inf
 
     def flush(self, now: float) -> None:
-        """Begin a commit if one is due. The journal has to have the changes."""
+        """Begin a commit if one is due. The journal must already have the changes."""
         ledger, unsettled = self.ledger, self._unsettled
         first_end = next(iter(ledger.unstored.values()), math.inf)
         if unsettled and now >= unsettled[0][0] + SETTLE_S:
@@ -194,7 +197,7 @@ class JobHandler:
         self.due_at = -math.inf
 
     def on_clock_step(self, now: float) -> None:
-        """The clock has made a step, or may have before this process began."""
+        """Update schedules and jobs. Call this at the start, and after each step of the clock."""
         unix_s = self.ledger.unix_s(now)
 
         def on_found(found: Future[list[Deadline]], now: float) -> None:
@@ -247,7 +250,7 @@ class JobHandler:
         return errors == [None]
 
     def take_back(self, now: float) -> None:
-        """Let the jobs wait again whose runs have not left."""
+        """Pause the jobs whose runs still wait for a commit, and drop these runs."""
         self.ledger.take_back(now)
         self._at_gates = []
 
@@ -276,7 +279,7 @@ class JobHandler:
         )
 
     def _with_work(self, page: pb.JobPage) -> Reply:
-        """Add how far the running jobs are. Only the table has that."""
+        """Return the reply for a page, with the progress of its running jobs. Only the table has that."""
         for job in page.jobs:
             call = self._owner.table.calls.get(job.id) if job.state == rows.RUNNING else None
             if call is not None and call.work is not None:
@@ -299,7 +302,8 @@ class JobHandler:
             self._outside.remove_results(keys, self._refusing(peer, run_again))
 
         def run_again(now: float) -> None:
-            for id in filter(partial(may_run_again, now), ids):  # a job before it may have taken its key
+            # An earlier job of this request may have taken a job's idempotency key.
+            for id in filter(partial(may_run_again, now), ids):
                 retried.ids.append(id)
                 ledger.run_again(id, now)
             self.reply_after_commit(peer, retried.SerializeToString())
@@ -307,7 +311,7 @@ class JobHandler:
         self.when_settled(self._refusing(peer, remove_errors), now)
 
     def _refusing(self, peer: Peer, step: Callable[..., None]) -> Callable[..., None]:
-        """Return a later step of a request, whose error is the reply."""
+        """Wrap a later step of a request, so that an error in the step becomes the reply."""
 
         def take(*arguments: Any) -> None:
             try:
@@ -404,7 +408,7 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
 
 
 def _with_note(row: rows.Row) -> pb.Job:
-    """A listed row has its header only if the request has asked for notes."""
+    """Return a listed job with its note. The row has a header only if the request has asked for notes."""
     job = rows.listed_job(row)
     job.note = parse(CallHeader, row.header).note
     return job

@@ -25,7 +25,7 @@ SHRINK_BYTES: Final = 64 * SMALL_BYTES
 
 
 class JournalWriter:
-    """`warn` gets a text and an error."""
+    """Keeps the journal in step with the table. `warn` is called with a text and an error."""
 
     def __init__(
         self, journal: StoreJournal, table: CallTable, work: LongWork, warn: Callable[[str, object], None]
@@ -36,9 +36,9 @@ class JournalWriter:
         self._warn = warn
         self._debug = log.isEnabledFor(logging.DEBUG)
         self._changed: dict[str, None] | None = None
-        """While a snapshot is written: the ids of the calls that it needs again."""
+        """While a snapshot is written: the ids of the calls that have changed, and must be written again."""
         self._least_size = journal.size
-        """Of the journal, since its latest snapshot."""
+        """The smallest size of the journal since its latest snapshot."""
 
     def begin(self) -> Work[None]:
         """Replace the records of an earlier process, when the table is restored."""
@@ -85,7 +85,7 @@ class JournalWriter:
         self._least_size = self._journal.size
 
     def _rewrite_in_slices(self) -> Work[None]:
-        """Raises OSError."""
+        """Write a snapshot to a second file, in slices, and switch to that file. Raises OSError."""
         journal, ids, size = self._journal, [*self._table.calls], SLICE
         journal.begin_next()
         while len(ids) > size:
@@ -95,7 +95,7 @@ class JournalWriter:
                 yield SLICE
                 if self._table.records:
                     self.save()
-                if not journal.has_next:  # it could not grow, and has taken a snapshot itself
+                if not journal.has_next:  # the journal could not grow, and has taken a snapshot itself
                     return
             ids, size = [*self._changed], 2 * size  # larger slices catch up with any rate of changes
         self._add_to_next(ids)

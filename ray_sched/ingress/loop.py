@@ -108,7 +108,7 @@ class IngressLoop:
         self._timer = TurnTimer()
         self._held = HeldRequests()
         self.collector: Collector | None = None
-        """Set it if the process belongs to the Ingress."""
+        """Controls Python's garbage collection. Set this only if the Ingress has the process to itself."""
 
         self._context = new_context()
         self._keys = Keys.of_group(config.security.curve)
@@ -119,9 +119,10 @@ class IngressLoop:
         try:
             sockets = {port: self._bound(port) for port in ports.SCHEDULER}
             now = time.monotonic()
-            # They belong to the process that has the ports.
+            # The files belong to the process that has the ports, so they are opened after binding.
             self._files = Files.open(partial(runtime_file, config), config)
-            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path  # else the store's
+            # Otherwise the jobs are in the store's file, or in a durable one.
+            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
             self.calls = calls = CallHandler(
@@ -299,7 +300,7 @@ class IngressLoop:
         )
 
     def _limit(self, port: int) -> Limit:
-        if port == ports.STATUS:  # it has the results of our executors
+        if port == ports.STATUS:  # statuses carry the results of our executors
             return Limit(MAX_VALUE_BYTES)
         if port in SMALL:
             return Limit(self._config.constants.max_control_bytes)
@@ -313,7 +314,7 @@ class IngressLoop:
             while not self._stopping.is_set():
                 longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
                 now = time.monotonic()
-                self._timer.between_turns(now)  # here, no message waits for it
+                self._timer.between_turns(now)  # here, the measurement delays no message
                 sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - now)))
                 now = time.monotonic()
                 if now >= next_tick:
@@ -391,7 +392,8 @@ class IngressLoop:
         """Reply with the address of the key-value store. The request may say that a program runs or ends."""
         reply = Reply(self._config.kvs_host.encode())
         if body.startswith(PROGRAM):
-            self._on_connections_closed(self._connections.events, now)  # the number may be in use again
+            # the connection's number may be in use again
+            self._on_connections_closed(self._connections.events, now)
             id, address, name = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
             self.calls.on_program(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):

@@ -32,12 +32,15 @@ from ray_sched.wire.sockets import (
 log = logging.getLogger(__name__)
 
 MAX_MESSAGES: Final = 64
-"""Messages of one port that are handled before the next port has its turn."""
+"""The most messages of one port that are handled before the next port has its turn."""
 TURN_S: Final = 0.01
 """The next port also has its turn after this time: a message may have hundreds of calls."""
 REPLIES_TOGETHER: Final = 16
-"""Replies that are sent together at most. One by one, each would wake ZeroMQ's thread. But many would keep
-that thread and the clients waiting. So a turn first sends half as many as it usually has, and then more."""
+"""The most replies that are sent together.
+
+Sent one by one, each would wake ZeroMQ's thread. But a large group would keep that thread and the clients
+waiting. So a turn's first group is half of its usual number of replies, and later groups are larger.
+"""
 
 Drop = Callable[[str, object], None]
 """Count and log a message that is ignored: its kind, and why."""
@@ -49,11 +52,14 @@ more."""
 Peer = tuple[Socket, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
 AnyReply = Reply | bytes
-"""Bytes if there is no reason: making a named tuple takes longer, and each request needs a reply."""
+"""A reply without a reason may be just bytes, because making a named tuple takes longer."""
 
 KEEP_ALIVE_PROBES: Final = 127
-"""The most that Linux allows. With them, TCP closes the connection of a sleeping computer only after
-`programs.TCP_TIMEOUT_S`, so that its program does not count as dead."""
+"""The most probes that Linux allows.
+
+With them, TCP closes the connection of a sleeping computer only after `programs.TCP_TIMEOUT_S`, so that its
+program does not count as dead.
+"""
 
 
 class Counts(Counter[str]):
@@ -75,7 +81,7 @@ class Limit(NamedTuple):
 
     max_bytes: int
     setting: str = ""
-    """The setting that changes it, if there is one."""
+    """The setting that changes the limit, if there is one."""
 
     @property
     def hard_bytes(self) -> int:
@@ -231,16 +237,18 @@ def count_refusal(counts: Counter[str], reply: Reply) -> None:
 
 
 class Connections:
-    """Connections are numbers that are used again: read `closed` before a new one is remembered."""
+    """Tracks the connections of a socket. Their numbers are used again: read `closed` before noting a new
+    one.
+    """
 
     def __init__(self, server: Socket) -> None:
         self.events: Socket = server.get_monitor_socket(int(zmq.EVENT_DISCONNECTED))
-        """Readable when a connection was closed."""
+        """A socket that is readable when a connection was closed."""
         self.latest = -1
         """The connection of the latest message."""
 
     def receive(self, server: Socket) -> list[bytes]:
-        """As `sockets.receive`."""
+        """Receive a message like `sockets.receive`, and note its connection in `latest`."""
         first = receive_part(server, DONTWAIT, False)
         self.latest = int(first.get(zmq.SRCFD))
         return receive(server, first.bytes) if first.more else [first.bytes]

@@ -25,15 +25,18 @@ log = logging.getLogger(__name__)
 
 MAX_REQUESTS: Final = 8
 MAX_KEYS: Final = 500
-"""In one request."""
+"""The most store keys in one request."""
 
 _Entry = tuple[Write, Lattice, bool]
-"""A write, its lattice, and whether that replaces the key's value."""
+"""A write, its lattice, and whether the lattice replaces the stored value."""
 
 
 class ResultWriter:
-    """For the thread of the loop. `in_loop` runs a function there, and `on_written` gets each write that has
-    a call, the reason if it was refused, and the time."""
+    """Writes results to the store. Use it only in the loop's thread.
+
+    `in_loop` runs a function in that thread. `on_written` is called for each write that has a call, with the
+    reason if the write was refused, and the time.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class ResultWriter:
         self._on_written = on_written
         self._unsent: deque[_Entry] = deque()
         self._alone: deque[_Entry] = deque()
-        """From requests that were refused: each of these may have been the reason."""
+        """The writes of refused requests. Each may have been the reason, so each is sent again alone."""
         self._failed: list[_Entry] = []
         self._requests: set[concurrent.futures.Future[None]] = set()
         self._warnings = RateLimitedWarnings(log)
@@ -64,11 +67,11 @@ class ResultWriter:
         self._send()
 
     def remove(self, key: str) -> None:
-        with contextlib.suppress(KvsError):  # then it expires
+        with contextlib.suppress(KvsError):  # the value then expires instead
             self._kvs.remove_future(key)
 
     def remove_all(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
-        """Remove keys as far as possible, and then call a function in the loop."""
+        """Remove store keys as far as possible, and then call a function in the loop."""
 
         def remove() -> None:
             with contextlib.suppress(RaySchedError):
@@ -110,7 +113,7 @@ class ResultWriter:
                     write.ttl_s(self._ttl_s),
                     replaces=replaces,
                 )
-            except KvsError as error:  # for example, a key is too long
+            except KvsError as error:  # for example, a store key is too long
                 self._in_loop(partial(self._on_answer, None, entries, error))
                 continue
             self._requests.add(request)

@@ -13,7 +13,7 @@ from typing import Final
 PRECISION_S: Final = 0.002
 """Turns within this time count as one, because reading the processor's clock takes a system call."""
 THRESHOLDS: Final = 10_000, 0, 2**30
-"""A collection looks at the objects of two rounds at most, and Python never begins a full one."""
+"""The thresholds for `gc`. A collection covers two rounds of objects at most, and none is a full one."""
 SMALL_TABLE: Final = 5000
 LEAST_PAUSE_S: Final = 60.0
 LONGEST_PAUSE_S: Final = 86_400.0
@@ -34,7 +34,7 @@ class TurnTimer:
 
 
 class Collector:
-    """It changes the collector of the whole process."""
+    """Decides when Python collects cycles. This changes the garbage collector of the whole process."""
 
     def __init__(self, now: float) -> None:
         gc.set_threshold(*THRESHOLDS)

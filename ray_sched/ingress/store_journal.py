@@ -1,8 +1,8 @@
 """The Ingress's journal, which names the store that its calls belong to.
 
-With another store, such as a restored copy, a job of the journal would run there, and again from its row in
+Otherwise a job of the journal could run twice: with a restored copy of the store, and again from its row in
 the real one. A copy has the same content as its original, so the name is a `Stamp` that changes with each
-commit of jobs. The journal has the latest one before the commit's replies leave.
+commit of jobs. The journal has the latest stamp before the commit's replies leave.
 
 A journal of another store is kept under that store's name, until a group starts with it again.
 """
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class StoreJournal(Journal):
-    """Its records are lists. Tuples among them in the file are `JobFile.stamps`."""
+    """A journal whose records are lists. The tuples between them in the file are `JobFile.stamps`."""
 
     def __init__(self, path: Path, jobs: JobFile) -> None:
         """Open `jobs` before the first use. Raises OSError."""
@@ -35,7 +35,7 @@ class StoreJournal(Journal):
 
     @property
     def is_behind(self) -> bool:
-        """Whether `append` has something to write, even without records."""
+        """True if `append` has something to write, even without records."""
         return self._has_begun and self._written is not self._jobs.stamps
 
     def records(self) -> Iterable[Any]:
@@ -100,7 +100,7 @@ class StoreJournal(Journal):
 
 
 def _split(all_records: Iterable[Any]) -> Generator[list[Any], None, tuple[list[Stamp], list[Any]]]:
-    """Return the latest stamps, and the other records."""
+    """Return the latest stamps and the other records. Yield an empty list for each record that is read."""
     stamps, records = (), []
     for record in all_records:
         if isinstance(record, tuple):

@@ -1,4 +1,4 @@
-"""How far the maps of programs are. Only a program knows that: it may not have made all calls yet."""
+"""The progress of programs' maps. Only the program knows it, because it may not have made all calls yet."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ray_sched.core.stats.arrivals import MAX_NAME
 from ray_sched.wire.calls_pb2 import MapState
 
 MAX_MAPS: Final = 20
-"""Of one client."""
+"""The most maps that are shown for one client."""
 MAX_CLIENTS: Final = 100
 SILENT_S: Final = 10.0
 """A client reports each second while it waits for results. After this time, its maps are not shown."""
@@ -21,7 +21,7 @@ class OpenMaps:
         self._by_client: OrderedDict[str, tuple[float, list[dict[str, Any]]]] = OrderedDict()
 
     def on_report(self, client: str, maps: Sequence[MapState], now: float) -> None:
-        """Take in all open maps of a client."""
+        """Record a client's report of all its open maps."""
         if not maps:
             self._by_client.pop(client, None)
             return

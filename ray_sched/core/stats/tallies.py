@@ -16,7 +16,7 @@ MINUTE_S: Final = 60
 PERIOD_S: Final = 10.0
 """The counts go to the disk this often. A kill of the Ingress loses those of one period."""
 MAX_FUNCTIONS: Final = 200
-"""In one period. Further ones count together."""
+"""The most functions that are counted separately in one period. Further ones count together."""
 OTHERS: Final = "(others)"
 
 _BEGINS: Final = frozenset((SEND, HAND_OVER, EXPAND))
@@ -26,9 +26,9 @@ _NO_FAILURES: Final = (Outcome.DONE, Outcome.CANCELLED)
 @dataclass(slots=True)
 class Tally:
     calls: int = 0
-    """Those that have ended, or have gone to original executors, which do not report the end."""
+    """The calls that have ended, or have gone to original executors, which do not report the end."""
     failed: int = 0
-    """Those among them that have failed for good."""
+    """How many of the `calls` have failed for good."""
     retries: int = 0
     waited_s: float = 0.0
     """The sum of the times that calls have waited for an executor, a limit or a lock."""
@@ -39,7 +39,7 @@ class MinuteRow(NamedTuple):
     """What to add to the history."""
 
     minute: int
-    """Its start, in seconds of Unix time."""
+    """The start of the minute, in seconds of Unix time."""
     function: str
     tally: Tally
 
@@ -50,7 +50,7 @@ class Tallies:
     def __init__(self) -> None:
         self._by_title: dict[str, Tally] = {}
         self._by_name: dict[str, Tally] = {}
-        """The same objects, by the names in headers."""
+        """The tallies of `_by_title`, by the names in headers."""
         self._since = 0.0
         """When the present period began, in seconds of Unix time; 0 before the first one."""
 
@@ -70,7 +70,8 @@ class Tallies:
             self._of(header).retries += len(calls)
         elif event == END and isinstance(state, Ended) and not header.is_step:
             tally = self._of(header)
-            if not calls[0].is_over:  # otherwise they are counted, and their results were lost since
+            # otherwise they were counted at an earlier end, and have lost their results
+            if not calls[0].is_over:
                 tally.calls += count_of(calls)
             if state.kind not in _NO_FAILURES:
                 tally.failed += count_of(calls)
