@@ -3,11 +3,11 @@
 A request only changes the table of releases in the store (`core/catalog/releases.py`). A thread does the
 rest, so a deployment goes on if its client dies, and after a restart of any actor:
 
-1. It tells the Policy which releases need executors, and reads what has become of these.
+1. It sends the Policy the releases that need executors, and reads the state of these executors.
 2. It moves the releases to their next states, and writes the table.
 3. It has the Catalog send the calls of each function to the release that serves it.
 
-The Policy hears that an old release may end only after step 3.
+The Policy learns only after step 3 that an old release may end.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STARTING_PERIOD_S: Final = 0.03
 
 
 class Apps:
-    """Thread-safe. Methods wait for the key-value store, except for `shown`."""
+    """The releases of all apps. Thread-safe. Methods wait for the key-value store, except for `shown`."""
 
     def __init__(self, config: Config, kvs: KvsClient, catalog: Catalog) -> None:
         self._config = config
@@ -49,15 +49,17 @@ class Apps:
         self._policy = ActorClient(config.group_name, names.POLICY)
         self._lock = threading.Lock()
         self._table = ReleaseTable()
-        """As in the store. It is replaced, and never changed."""
+        """The table as it is in the store. The object is replaced, and never changed."""
         self._published = self._table
         """The latest table that the Catalog knows."""
         self._told: Mapping[str, WantedRelease] = {}
         self._supply: Mapping[str, ReleaseSupply] = {}
         self._deadlines: dict[str, float] = {}
-        """For the releases that start, by kind."""
+        """The deadlines of the starting releases, by kind."""
         self._left_to_lender: dict[str, int] = {}
-        """For those that have found no room: how many executors the serving release keeps meanwhile."""
+        """For each starting release that has found no room: how many executors the serving one keeps
+        meanwhile.
+        """
         self._changed = threading.Event()
         self._warnings = RateLimitedWarnings(log)
 
@@ -73,7 +75,7 @@ class Apps:
     # --- requests ---
 
     def carry_out(self, request: AppRequest) -> AppReleases:
-        """Return the releases of the request's app, or of all apps. Raises RaySchedError."""
+        """Carry out a request, and return the releases of its app, or of all apps. Raises RaySchedError."""
         if not self._catalog.is_loaded.is_set():
             raise NoResourcesError("the scheduler still waits for the key-value store: try again")
         if request.action in (AppRequest.DEPLOY, AppRequest.ROLLBACK):
@@ -190,7 +192,7 @@ class Apps:
         return wanted
 
     def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
-        """Decide about a release that starts."""
+        """Let a starting release serve or fail, or make room for it, as its executor's state requires."""
         kind, timeout_s = kind_of(release), release.settings.timeout_s
         deadline = self._deadlines.setdefault(kind, time.monotonic() + timeout_s)
         if supply.ready:

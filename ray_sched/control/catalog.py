@@ -72,7 +72,7 @@ log = logging.getLogger(__name__)
 
 
 class Catalog:
-    """Thread-safe. Methods may wait for the key-value store, and hold no lock meanwhile."""
+    """The functions and DAGs. Thread-safe. Methods may wait for the store, and hold no lock meanwhile."""
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         self._default_replicas = config.scheduler.num_replicas
@@ -84,12 +84,12 @@ class Catalog:
         self._answer_timeout_s = config.constants.answer_timeout_s
         self._updates = Publisher(random.SystemRandom().getrandbits(48))
         self._is_behind = True
-        """The Ingress may have missed an update."""
+        """True if the Ingress may have missed an update."""
         self._lock = threading.Lock()
         self._kinds = tuple(config.kinds)
         self._settings_lock = threading.Lock()
         self._deployed: Mapping[str, tuple[str, DeployedFunction]] = {}
-        """As `serve` has got them."""
+        """The kind of executor and the description of each deployed function, from the latest `serve`."""
         self._stored_deployed: dict[str, DeployedFunction] = {}
         self._switch_lock = threading.Lock()
         self._registry = Registry(
@@ -111,7 +111,7 @@ class Catalog:
     def create_function(self, function: cb.Function) -> None:
         """Store a function. The Ingress learns from the reply that its calls run new code from now on."""
         check_new_name("a function", function.name)
-        self._wait_until_loaded()  # it may be deployed
+        self._wait_until_loaded()  # a deployed function may have this name
         if function.expires:  # its name depends on its content, so no executor has older code
             self._store.store_expiring(function.name, function.body)
             return
@@ -249,7 +249,7 @@ class Catalog:
         self._policy.get("release_dag", dag, REQUEST.get(), unused, timeout_s=self._timeout_s)
 
     def _only_in(self, dag: cb.Dag, besides: cb.Dag | None = None) -> list[str]:
-        """Return the functions of a DAG that no other one has. `besides` is a DAG that takes its place."""
+        """Return the functions of a DAG that no other DAG has. `besides` is a DAG that takes its place."""
         with self._lock:
             unused = self._registry.only_in(dag)
         return sorted(
@@ -435,7 +435,7 @@ class Catalog:
             self._release_pins(name, self._only_in(dag))
 
     def keep_dags(self, names: Sequence[str]) -> None:
-        """Begin the time to live of DAGs anew. Other names are ignored."""
+        """Restart the time to live of these DAGs. Other names are ignored."""
         with self._lock:
             self._unnamed.keep(names, time.monotonic())
 
@@ -507,7 +507,7 @@ class Catalog:
             sent.add_done_callback(self._on_sent)
 
     def full_update(self) -> Update | None:
-        """Return everything that the Ingress needs, or None if it is not loaded yet."""
+        """Return everything that the Ingress needs, or None if the catalog is not loaded yet."""
         with self._lock:
             return self._updates.snapshot() if self.is_loaded.is_set() else None
 
@@ -520,7 +520,7 @@ class Catalog:
             self._on_sent(sent)
 
     def _publish_all(self) -> None:
-        """As `_publish`, with the present kinds and settings, and with the times of all registrations."""
+        """Send the Ingress a snapshot, with the present kinds and settings. Wait until it is applied."""
         self._read_settings()
         if self.is_loaded.is_set():
             with self._lock:
@@ -544,12 +544,12 @@ class Catalog:
         return self.functions(prefix)
 
     def _add_indexed_functions(self) -> None:
-        """The index still has the names of functions that were removed."""
+        """Add the new functions of the store's index. Skip removed ones, whose names stay in the index."""
         new = [name for name in self._store.functions() if not self._registry.has_function(name)]
         self._add_functions(self._store.without_removed(new))
 
     def _add_functions(self, functions: Sequence[str]) -> None:
-        """Take in functions that the store has."""
+        """Add functions that the store has to the registry."""
         self._read_traits(functions)
         with self._lock:
             for name in functions:
@@ -563,7 +563,7 @@ class Catalog:
                 self._updates.set_traits(name, found[name])
 
     def functions(self, prefix: str = "") -> list[str]:
-        """Unlike `list_functions`, this does not ask the store."""
+        """Return the names of the known functions. Unlike `list_functions`, this does not ask the store."""
         with self._lock:
             return self._registry.functions(prefix)
 

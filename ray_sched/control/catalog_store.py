@@ -1,9 +1,10 @@
 """Keep functions and DAGs in the key-value store.
 
-The original Cloudburst uses the same keys for functions (`funcs/NAME`), for their index
+The original Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
 (`funcs/index-allfuncs`), and for DAGs (the DAG's name). It forgets its DAGs when it restarts. To read them
-back, this scheduler has an index of its own DAGs. It is spread over the keys `ray_sched/dags/GROUP/NUMBER`,
-so that a change writes few entries. Each key has a `StringSet` with "REPLICAS NAME" for each DAG.
+back, this scheduler has an index of its own DAGs. It is spread over the store keys
+`ray_sched/dags/GROUP/NUMBER`, so that a change writes few entries. Each key has a `StringSet` with "REPLICAS
+NAME" for each DAG.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ MAX_VERSION: Final = 2**32 - 1
 
 
 class CatalogStore:
-    """Thread-safe. Methods wait for the store, and raise KvsError or TimedOutError if it fails."""
+    """The catalog in the store. Thread-safe. Methods wait, and raise KvsError or TimedOutError on failure."""
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         self._kvs = kvs
@@ -76,8 +77,10 @@ class CatalogStore:
     # --- functions ---
 
     def take_upload(self, key: str) -> bytes:
-        """Return and remove the body of a function that a client has stored at this key. Raises
-        BadMessageError if the key is not one of those that clients make for this."""
+        """Return and remove the body of a function that a client has uploaded to this store key.
+
+        Raises BadMessageError if this is not the store key of an upload.
+        """
         if not key.startswith(FUNCTIONS) or GENERATED_MARK not in key:
             raise BadMessageError(f"{key[:100]!r} is not the key of an uploaded function")
         body = self._kvs.get_bytes(key)
@@ -94,8 +97,10 @@ class CatalogStore:
             raise BadMessageError(f"{name!r} is the name of the index: choose another name")
 
     def store_function(self, function: cb.Function, had_signature: bool = False) -> None:
-        """Write a function's body and signature, and add it to the index. Raises BadMessageError for a bad
-        name."""
+        """Write a function's body and signature, and add it to the index.
+
+        Raises BadMessageError for a bad name.
+        """
         self.check_function_name(function.name)
         key = FUNCTIONS + function.name
         written: dict[str, Lattice] = {FUNCTION_INDEX: SetLattice(frozenset([key.encode()]))}
@@ -113,7 +118,7 @@ class CatalogStore:
         name = function.name
         body = Forwarder(self._address, name).body()
         self.store_function(cb.Function(name=name, body=body, signature=function.signature), True)
-        # The mark comes last: who finds it reads the body.
+        # The mark is written last, because a client that finds it reads the body.
         values = {DEPLOYED + name: b"1", OF_FUNCTIONS + name: function.options}
         self._kvs.put_many({key: self._kvs.last_write(key, value) for key, value in values.items()})
 
@@ -169,7 +174,10 @@ class CatalogStore:
             )
 
     def _next_version(self, key: str) -> int:
-        """Like original programs, start with 1. A higher version replaces the stored one."""
+        """Return the next version of a causal value. A higher version replaces the stored one.
+
+        The first version is 1, as in original programs.
+        """
         stored = self._kvs.get(key)
         version = stored.vector_clock.get("base", 0) + 1 if isinstance(stored, SingleCausal) else 1
         if version > MAX_VERSION:
@@ -190,7 +198,7 @@ class CatalogStore:
                 self._kvs.put_expiring(key, stored.value, EXPIRES_S)
 
     def functions(self) -> list[str]:
-        """Return the names that were added to the index since the last call, without impossible ones.
+        """Return the names that were added to the index since the last call, without invalid ones.
 
         The first call returns all names; later ones may, too.
         """
@@ -210,7 +218,10 @@ class CatalogStore:
         return self._with_key(FUNCTIONS, names)
 
     def without_removed(self, names: Collection[str]) -> list[str]:
-        """Return the names of the index that count. Other schedulers may write one before its function."""
+        """Return the names without those of removed functions.
+
+        A name without a function is not enough: other schedulers may write a name before its function.
+        """
         marked = self._with_key(REMOVED, names)
         removed = {*marked}.difference(self.stored_functions(marked))
         return [name for name in names if name not in removed]
@@ -243,7 +254,7 @@ class CatalogStore:
             raise
 
     def load_dags(self, names: Iterable[str]) -> dict[str, cb.Dag]:
-        """Return the DAGs that are stored under these names. Log values that are no DAG."""
+        """Return the DAGs that are stored under these names. Log values that are not DAGs."""
         dags = {}
         for name, lattice in self._kvs.get_many([n for n in names if n not in self._unerased]).items():
             if lattice is None:
@@ -261,14 +272,15 @@ class CatalogStore:
         return dags
 
     def erase_dag(self, name: str) -> None:
-        """Write an empty value, because the protocol cannot delete keys. Peers take it as deleted.
+        """Erase a DAG by writing an empty value, because Anna's protocol cannot delete. Peers take it as
+        deleted.
 
         If the store fails, `retry_erasing` tries again. `load_dags` skips the DAG until then.
         """
         self._add_unerased(name)
         try:
             self._kvs.put_bytes(name, b"")
-        except LatticeMismatchError:  # the key does not hold a DAG
+        except LatticeMismatchError:  # the store key does not hold a DAG
             self._unerased.pop(name, None)
             raise
         self._unerased.pop(name, None)
@@ -294,7 +306,7 @@ class CatalogStore:
             self._unerased[name] = None
 
     def erased_dags(self, names: Collection[str]) -> list[str]:
-        """Return those of the DAGs that were erased, by this scheduler or another one.
+        """Return which of these DAGs were erased, by this scheduler or another one.
 
         This reads only what may have changed since the last call.
         """
@@ -316,7 +328,7 @@ class CatalogStore:
         with self._index_lock:
             for name, number in replicas.items():
                 self._index[place_of(name)][name] = number
-            if found[whole] is not None:  # an earlier version wrote all entries to one key
+            if found[whole] is not None:  # an earlier version wrote all entries to one store key
                 for place, entries in enumerate(self._index):
                     if entries:
                         self._write_index(place, entries)
@@ -362,7 +374,7 @@ class CatalogStore:
 
 
 def place_of(name: str) -> int:
-    """Return which of the index's keys has a DAG."""
+    """Return the number of the index's store key that has a DAG."""
     return zlib.crc32(name.encode()) % INDEX_KEYS
 
 

@@ -43,7 +43,7 @@ from ray_sched.wire.codec import check_name, parse
 from ray_sched.wire.curve import Keys
 
 _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
-"""DAGs may wait long for executors."""
+"""The threads for each kind of request. DAGs have their own, because they may wait long for executors."""
 
 T = TypeVar("T")
 Wait = Coroutine[Any, Any, "RemoteValue"]
@@ -62,7 +62,7 @@ class RemoteValue:
 class CallFailed(ExecutionError):
     """A call's error, which gets the class of the function's error in the program that gets it.
 
-    Ray shows the text of this object there.
+    Ray shows the text of this object in that program.
     """
 
     def __init__(self, value: cb.Value, refused: RefusedError, future: Future[Any]) -> None:
@@ -83,7 +83,9 @@ async def _final(result: Any) -> Any:
 
 
 class HandleMethods:
-    """`docs/ray.md` describes the methods. Those for calls get their options as the first argument."""
+    """The methods that `docs/ray.md` describes. Those that make calls get the options as their first
+    argument.
+    """
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         connection = Connection(config.address, config.host, Keys.of_group(config.security.curve))
@@ -143,7 +145,7 @@ class HandleMethods:
         timeout_s: float = 0.0,
         replace: bool = False,
     ) -> str:
-        """Return the name. Otherwise this is `Client.register_dag`, with `timeout_s` for `wait_s`."""
+        """Register a DAG, and return its name. See `Client.register_dag`; `timeout_s` is its `wait_s`."""
         await self._threads.run(
             "dags",
             self._client.register_dag,
@@ -249,7 +251,7 @@ class HandleMethods:
     # --- stored values ---
 
     async def get(self, key: str) -> RemoteValue:
-        """Raises KeyMissingError, BadMessageError, KvsError, TimedOutError."""
+        """Return a stored value. Raises KeyMissingError, BadMessageError, KvsError or TimedOutError."""
         lattice = await self._threads.run("others", self._client.kvs.get, check_name("a key", key))
         if lattice is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")

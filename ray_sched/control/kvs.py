@@ -37,7 +37,7 @@ class KvsActor:
         return self._store
 
     def ready(self) -> dict[str, Any]:
-        """`path` is empty if the store ends with the group."""
+        """Return facts about the store. Their `path` is empty if the store ends with the group."""
         return {
             "role": "kvs",
             "address": self._config.host,
@@ -49,7 +49,7 @@ class KvsActor:
         return {"pid": os.getpid(), **self.ready(), **self._server.stats()}
 
     def stop(self) -> None:
-        """May be called again."""
+        """Stop the server, and close the store. This may be called again."""
         self._server.stop()
         self._store.close()
         if self._temporary is not None:

@@ -1,7 +1,7 @@
 """The Policy actor: pins functions on executors, and has Ray start as many executors as the work can use.
 
-It learns of the executors from the Ingress, and sends it pins, deaths and cached keys. Several threads share
-the state under one lock; none of them waits for another process while it holds it.
+It learns of the executors from the Ingress, and sends it pins, deaths and cached store keys. Several threads
+share the state under one lock; none of them waits for another process while it holds the lock.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class PolicyActor:
         )
         self._pinning.history.on_entry = entry_logger(log, logging.DEBUG)
         for kind in config.kinds if config.ray_address else config.executor.kinds:
-            self._pinning.to_add[kind] = ""  # until `_executors` says more
+            self._pinning.to_add[kind] = ""  # until `_executors` reports the supply
         self._pin_log = PinLog(runtime_file(config, "pins"))
         sent = self._pin_log.sent()
         if sent or was_restarted():
@@ -124,7 +124,7 @@ class PolicyActor:
         """The process of the Ingress that sent the last events, and the number of their batch."""
         self._recovered = threading.Event()
         self._lacks_executors = was_restarted()
-        """After a restart, until the Ingress has sent its executors."""
+        """True after a restart, until the Ingress has sent its executors."""
         self._stopping = threading.Event()
         self._ticker = threading.Thread(
             target=run_or_exit, args=(self._run,), name="policy-ticker", daemon=True
@@ -174,7 +174,7 @@ class PolicyActor:
 
     @ray.method(concurrency_group="pins")
     def release_dag(self, dag: str, request: str = "", unused: Sequence[str] = ()) -> None:
-        """As `Pinning.release`."""
+        """Unpin the functions of a deleted DAG: see `Pinning.release`."""
         with serving(request), self._lock:
             self._carry_out(self._pinning.release(dag, time.monotonic(), unused))
 
@@ -189,12 +189,11 @@ class PolicyActor:
 
     @ray.method(concurrency_group="events")
     def run_releases(self, wanted: Mapping[str, WantedRelease]) -> Mapping[str, ReleaseSupply] | None:
-        """As `Executors.run_releases`."""
+        """Run the executors that releases need, and return their state: see `Executors.run_releases`."""
         return self._executors.run_releases(wanted)
 
     def known(self) -> Known | None:
-        """Return the executors' statuses and cached keys for a restarted Ingress; None before they
-        are known."""
+        """Return the executors' statuses and cached store keys for a restarted Ingress; None until known."""
         if not self._recovered.is_set():
             return None
         with self._lock:
@@ -315,7 +314,7 @@ class PolicyActor:
             case StatusReceived(status, at):
                 known = self._table.executors.get(status.address)
                 if known is not None and at < known.last_seen:
-                    return  # a restarted Policy began with a later one
+                    return  # a restarted Policy already has a later status
                 self._table.on_status(status, at)
                 if status.running:
                     self._carry_out(self._pinning.on_status(status.address, status.functions, now))
@@ -408,7 +407,10 @@ class PolicyActor:
         self._ingress.notify("supply", supply)
 
     def _on_died(self, address: Address, returns: bool, pid: int = 0) -> None:
-        """Ray notices a death sooner than missing statuses do."""
+        """Handle an executor's death that Ray reports.
+
+        Ray notices it sooner than missing statuses show it.
+        """
         with self._lock:
             now = time.monotonic()
             self._died[address] = now
@@ -457,7 +459,7 @@ class PolicyActor:
             self._table.restore(found)
 
     def _read_cached_keys(self) -> None:
-        """Ask the key-value store which keys are cached at the executors' IP addresses."""
+        """Ask the key-value store which store keys are cached at the executors' IP addresses."""
         with self._lock:
             ips = sorted(self._table.ips())
         if ips:
