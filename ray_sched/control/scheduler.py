@@ -41,13 +41,13 @@ log = logging.getLogger(__name__)
 
 LOAD_RETRY_S: Final = 1.0
 _THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
-"""For each kind of request."""
+"""The number of threads for each kind of request."""
 MAX_HANDLE_CALLS: Final = 1_000_000
-"""Open calls through the actor handle. Further ones wait in Ray."""
+"""The most open calls through the actor handle. Further ones wait in Ray."""
 
 
 def _direct(method: str) -> Any:
-    """Return an actor's method for programs that have Ray's own handle, as those of version 0.2 have."""
+    """Return an actor's method for programs that have Ray's own handle, as programs of version 0.2 do."""
 
     async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
         from ray_sched.cluster.handle import HandleRequest
@@ -133,8 +133,11 @@ class SchedulerActor:
         return await self._requests.run("apps", self._handle_request, port, body, deadline, request)
 
     def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
-        """`request` is the request's id. After `deadline` (seconds of the monotonic clock) the Ingress has
-        already refused it, so it must have no effect."""
+        """Carry out a request, and return its reply. `request` is its id.
+
+        After `deadline` (monotonic seconds) the Ingress has already refused the request, so it must have no
+        effect.
+        """
         with serving(request):
             try:
                 if time.monotonic() > deadline:
@@ -189,8 +192,7 @@ class SchedulerActor:
 
     @ray.method(concurrency_group="events")
     def whole_update(self) -> Update | None:
-        """Return everything that the Ingress needs after a restart or a lost update; None if it is not loaded
-        yet."""
+        """Return all that the Ingress needs after a restart or a lost update; None until that is loaded."""
         return self._catalog.full_update()
 
     @ray.method(concurrency_group="events")

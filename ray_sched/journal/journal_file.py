@@ -13,7 +13,7 @@ from ray_sched.journal.record_file import SMALL_BYTES, RecordFile, read
 from ray_sched.journal.runtime_folder import make_again
 
 BOOT: Final = "boot "
-"""A snapshot begins with this and the id of the machine's present start."""
+"""The prefix of a snapshot's first record. The id of the machine's present boot follows."""
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -25,8 +25,10 @@ def _boot() -> str:
 
 
 def records_in(content: bytes) -> Iterable[Any]:
-    """Return the records of a journal. There are none after a restart of the machine: its disk may have any
-    part of them."""
+    """Return the records of a journal.
+
+    There are none after a restart of the machine, because its disk may then have only some of them.
+    """
     records = (record for _, _, record in read(content))
     first = next(records, _boot())
     if isinstance(first, str) and first.startswith(BOOT):
@@ -35,16 +37,19 @@ def records_in(content: bytes) -> Iterable[Any]:
 
 
 class Journal:
-    """For one thread. A record is anything that `marshal` takes; it is written whole or not at all."""
+    """A journal file, for one thread.
+
+    A record is anything that `marshal` takes, and is written atomically.
+    """
 
     def __init__(self, path: Path) -> None:
         """Open the file, or create it. Raises OSError."""
         self.path = path
         self._file = RecordFile(path, SMALL_BYTES)
         self.snapshot: Callable[[], Iterable[Any]] = tuple
-        """Returns records that take the place of all earlier ones, also of one that is being added."""
+        """A function that returns records to replace all earlier ones, including one that is being added."""
         self.may_grow = False
-        """Whether a full file gets larger. Otherwise a snapshot replaces it."""
+        """True if a full file gets larger. Otherwise a snapshot replaces it."""
         self._takes_records = True
         self._next: RecordFile | None = None
         self._is_next_ready = False
@@ -72,8 +77,11 @@ class Journal:
         self.rewrite()
 
     def rewrite(self) -> None:
-        """Replace the records by a snapshot. Raises OSError, and leaves no record then: an outdated state
-        would make the next process repeat what is done."""
+        """Replace the records by a snapshot. Raises OSError.
+
+        After an error no record is left, because an outdated state would make the next process repeat
+        finished work.
+        """
         try:
             self._file = self._take_next() or self._whole_snapshot()
         except OSError:
@@ -83,7 +91,7 @@ class Journal:
         self._takes_records = True
 
     def _open_again(self) -> None:
-        """Go on with the file that has the path now. Raises OSError."""
+        """Switch to the file that is now at `path`. Raises OSError."""
         before, self._file = self._file, RecordFile(self.path, SMALL_BYTES)
         before.close()
 
@@ -98,11 +106,11 @@ class Journal:
 
     @property
     def has_next(self) -> bool:
-        """Whether a snapshot in parts has begun. `rewrite` drops it."""
+        """True if a snapshot in parts has begun. `rewrite` drops it."""
         return self._next is not None
 
     def begin_next(self) -> None:
-        """Begin a second file. This and `add_to_next` raise OSError; call `rewrite` then."""
+        """Begin a second file. If this or `add_to_next` raises OSError, call `rewrite`."""
         self._drop_next()
         make_again(self.path.parent)
         self._next = RecordFile(self._next_path, SMALL_BYTES)
@@ -140,7 +148,7 @@ class Journal:
         self._next_path.unlink(missing_ok=True)
 
     def close(self, *, keep: bool) -> None:
-        """Later records are ignored. May be called again."""
+        """Close the file, and delete it unless `keep`. Later records are ignored. May be called again."""
         self._takes_records = False
         self._drop_next()
         self._file.close()

@@ -22,19 +22,19 @@ Record = TypeVar("Record", bound=tuple[Any, ...])
 LENGTH_BYTES: Final = 4
 END: Final = bytes(LENGTH_BYTES)
 REMOVED: Final = marshal.dumps(None)[0]
-"""The first byte of a removed record. `marshal` ignores the others."""
+"""The first byte of a removed record. `marshal` ignores the bytes after it."""
 SMALL_BYTES: Final = 2**20
 GROWTH_BYTES: Final = 4 * SMALL_BYTES
 
 
 class RecordFile:
-    """Records one after the other. For one thread."""
+    """A file of records, one after the other. For one thread."""
 
     def __init__(self, path: Path, size: int) -> None:
         """Open the file, or create it. It gets at least `size` bytes. Raises OSError."""
         self.path = path
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # a disk that is full later would end the process
+            os.posix_fallocate(file.fileno(), 0, size)  # otherwise a full disk would end the process later
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
         self._end = max((end for _, end, _ in read(self._map)), default=0)
@@ -60,7 +60,7 @@ class RecordFile:
         return start
 
     def append_growing(self, record: bytes) -> None:
-        """As `append`, but make the file larger if it has no room. Raises OSError."""
+        """Add a record, and make the file larger if it has no room. Raises OSError."""
         if self.append(record) is None:
             more = len(record) + GROWTH_BYTES
             with self.path.open("r+b") as file:
@@ -79,7 +79,8 @@ class RecordFile:
     def replaced_by(self, records: Sequence[bytes], more: int = 0) -> tuple[RecordFile, list[int]]:
         """Return a file that takes the place of this one, and the positions of these records in it.
 
-        It has room for `more` bytes, and for as many again. Raises OSError, and changes nothing then.
+        The new file is twice as large as the records and `more` bytes need. Raises OSError, and then changes
+        nothing.
         """
         needed = more + sum(map(len, records)) + LENGTH_BYTES * (len(records) + 2)
         make_again(self.path.parent)
@@ -118,8 +119,10 @@ def read(content: bytes | mmap.mmap) -> Iterator[tuple[int, int, Any]]:
 
 
 def restored(kind: type[Record], fields: Sequence[Any]) -> Record:
-    """Return a named tuple from the fields that any version wrote. New versions add fields only at the end,
-    with defaults. Raises TypeError if some are missing."""
+    """Return a named tuple from the fields that any version wrote.
+
+    New versions add fields only at the end, with defaults. Raises TypeError if other fields are missing.
+    """
     known: tuple[str, ...] = kind._fields  # type: ignore[attr-defined]
     return kind(*fields[: len(known)])
 
@@ -128,13 +131,12 @@ class PendingRecords(Generic[Record]):
     """A file with what a process has not finished yet, for example calls, by number. Thread-safe."""
 
     def __init__(self, path: Path, kind: type[Record]) -> None:
-        """Open the file with the records that an earlier process left, also one of another version (see
-        `restored`). Raises OSError.
+        """Open the file with the records that an earlier process left. Raises OSError.
 
-        `kind` is the named tuple of a record.
+        `kind` is the named tuple of a record. The records may be of another version: see `restored`.
         """
         self.was_there = path.exists()
-        """Whether the earlier process did not end properly."""
+        """True if the earlier process did not end properly."""
         self._lock = threading.Lock()
         self._file = RecordFile(path, SMALL_BYTES)
         self._kind = kind
@@ -188,6 +190,6 @@ class PendingRecords(Generic[Record]):
             self._starts.clear()
 
     def _rewrite(self, more: int) -> None:
-        """Replace the file by one without removed records, and with room for as many again."""
+        """Replace the file by one without removed records, and with as much free room as it uses."""
         self._file, starts = self._file.replaced_by([*map(self._file.record, self._starts.values())], more)
         self._starts = dict(zip(self._starts, starts, strict=True))

@@ -24,14 +24,14 @@ from ray_sched.config import Config
 from ray_sched.errors import ConfigError
 
 SCRATCH_FILE: Final = "kvs.scratch"
-"""Has the store and the jobs of a group without `kvs.path`."""
+"""The file with the store and the jobs of a group without `kvs.path`."""
 _locked: dict[Path, int] = {}
-"""The descriptors of the folders that this process keeps from ageing."""
+"""The descriptors of the folders that this process has locked: see `keep_from_ageing`."""
 _locking = threading.Lock()
 
 
 def runtime_file(config: Config, name: str) -> Path:
-    """Raises ConfigError, as `runtime_folder` does."""
+    """Return the path of one of a group's files in the runtime folder. Raises ConfigError."""
     name = re.sub(r"[^\w.-]", "_", f"{config.group_name}-{name}")
     return runtime_folder(config.executor.runtime_dir) / name
 
@@ -62,7 +62,7 @@ def runtime_folder(configured: str = "") -> Path:
 
 
 def make_again(folder: Path) -> None:
-    """As `runtime_folder`, for one that may have been removed. Raises OSError."""
+    """Create a runtime folder again, in case it was removed. Raises OSError."""
     try:
         runtime_folder(str(folder.absolute()))
     except ConfigError as error:
@@ -93,5 +93,5 @@ def remove_files(config: Config) -> None:
         else:
             file.unlink(missing_ok=True)
     if (results := ResultFolder.of(config.host)) is not None:
-        results.close()  # they stay while a program has unread ones
+        results.close()  # results stay while a program has unread ones
     shared_files.remove_abandoned()
