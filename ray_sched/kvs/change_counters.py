@@ -1,10 +1,11 @@
-"""Shows processes on the store's machine which keys have changed, without a request.
+"""Shows processes on the store's machine which store keys have changed, without a request.
 
 The embedded store counts the changes of its keys in shared memory. Many keys share a counter, so a key whose
 counter is the same as before has not changed.
 
-The file of the counters may be removed at any time, and the next store cannot reach a removed file. So
-counters count only while their file has its name. The store makes a removed file again, with a new number.
+The file of the counters may be removed at any time, and the next store cannot reach a removed file. So the
+counters are valid only while their file is at its path. The store makes a removed file again, with a new
+number.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Count = tuple[int, int]
 
 
 class ChangeCounters:
-    """The counters of the store at an IP address. Counter 0 is the store's own number; 0 if there is none."""
+    """The counters of the store at an IP address. Counter 0 has the store's id; 0 if there is no store."""
 
     def __init__(self, ip: str, *, is_store: bool = False) -> None:
         self._is_store = is_store
@@ -50,7 +51,8 @@ class ChangeCounters:
         if not self._has_file():
             self._counters, self._inode = _NO_COUNTERS, 0
             self._path = address_path("changes", self._ip)
-            with contextlib.suppress(OSError):  # without memory for them, others ask the store
+            # without memory for the counters, other processes ask the store
+            with contextlib.suppress(OSError):
                 self._create()
 
     def add(self, key: str) -> None:
@@ -59,8 +61,9 @@ class ChangeCounters:
             self._counters[_counter(key)] += 1
 
     def count(self, key: str) -> Count | None:
-        """Return the key's count. It is the same later if the key has not changed. None if no store counts
-        here."""
+        """Return a key's count, which stays the same while the key does not change; None without a local
+        store.
+        """
         if not self._counters[0] or not self._has_file():
             self._open()
         counters = self._counters
@@ -81,7 +84,7 @@ class ChangeCounters:
                 os.unlink(self._path)
 
     def _create(self) -> None:
-        # A store that follows another one uses its file: others have it open.
+        # A restarted store uses the file of the one before it, because other processes have it open.
         file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         try:
             # Without memory behind it, the first access to a mapping would end the process (SIGBUS).

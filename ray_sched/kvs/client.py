@@ -51,15 +51,17 @@ OFFSETS: Final = [
     for offset in reversed(range(20, KVS_CLIENT_OFFSETS))
     if KVS_CLIENT_ADDRESS + offset not in MGMT_PORTS
 ]
-"""From the highest down, because original clients need their thread id plus 10."""
+"""The port offsets to try, the highest first, because original clients need their thread id plus 10."""
 MAX_SERVER_SOCKETS: Final = 256
 MAX_OPERATIONS: Final = 100_000
 """How many operations may be in flight."""
 
 
 class RelayConnection(Protocol):
-    """Exchanges messages with the store for a client that accepts no connections:
-    `client/transport/connection.py`."""
+    """Exchanges messages with the store for a client that accepts no connections.
+
+    `client/transport/connection.py` implements this.
+    """
 
     def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]: ...
     def send_to_store(self, address: str, message: bytes) -> bool: ...
@@ -69,8 +71,9 @@ class KvsClient:
     """Reads and writes keys of a key-value store.
 
     Answers arrive at `local_ip`, on ports 6460 + offset and 6760 + offset, with the highest offset that has
-    two free ports; if there is none, on any free ports. With a `relay`, it receives them. Each request is
-    tried `retries` + 1 times, for `timeout_s` each. An Anna in cluster mode has 4 `routing_ports`.
+    two free ports; if there is none, on any free ports. If there is a `relay`, the answers arrive through it.
+    Each request is tried `retries` + 1 times, for `timeout_s` each. An Anna in cluster mode has 4
+    `routing_ports`.
 
     The constructor raises ConfigError if `local_ip` is not an address of this machine.
     Methods that read or write raise TimedOutError, LatticeMismatchError if the key holds another lattice
@@ -99,7 +102,7 @@ class KvsClient:
         self._wake = Waker()
         self._relay = relay
         self._relayed: deque[tuple[bytes, bytes]] = deque()
-        """Answers that came through the relay, after their origins."""
+        """The answers that came through the relay, as pairs of origin and answer."""
         self._sockets: dict[zmq.Socket[bytes], bytes] = {}
         """The sockets that receive answers, each with the origin of its answers."""
         try:
@@ -118,7 +121,7 @@ class KvsClient:
             self._wake.close()
             raise
         self.addresses = addresses
-        """Where answers arrive: of the storage servers, and of the routing tier."""
+        """The two addresses for answers: from the storage servers, and from the routing tier."""
         self._exchange = Exchange(
             routing_host,
             f"{local_ip}:{uuid.uuid4().hex[:12]}",
@@ -153,13 +156,18 @@ class KvsClient:
         )
 
     def get(self, key: str) -> Lattice | None:
-        """Return the key's lattice; None if the key does not exist. This includes keys with an empty
-        last-writer-wins value, which an Anna keeps for a deleted key."""
+        """Return the key's lattice; None if the key does not exist.
+
+        An empty last-writer-wins value also gives None, because an Anna keeps one for a deleted key.
+        """
         return self._wait(self.get_future(key))
 
     def get_many(self, keys: Iterable[str], known: Mapping[str, int] | None = None) -> Results:
-        """Return the lattices of all keys. `known` has timestamps of last-writer-wins values that the
-        caller has: our store leaves out a value that is still the same."""
+        """Return the lattices of all keys.
+
+        `known` has the timestamps of last-writer-wins values that the caller has. Our store leaves out a
+        value that is still the same.
+        """
         return self._wait(self.get_many_future(keys, known))
 
     def deleted(self, keys: Iterable[str]) -> list[str]:
@@ -176,8 +184,10 @@ class KvsClient:
         self._wait(self.put_future(key, lattice))
 
     def put_many(self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False) -> None:
-        """Merge each lattice into its key's value, the large ones first. After an error, some may have been
-        written. For `ttl_s` and `replaces` see `put_future`."""
+        """Merge each lattice into its key's value, the large ones first.
+
+        After an error, some may have been written. For `ttl_s` and `replaces` see `put_future`.
+        """
         large = {key: lattice for key, lattice in lattices.items() if _is_large(lattice)}
         for written in [self.put_future(key, each, ttl_s, replaces=replaces) for key, each in large.items()]:
             self._wait(written)
@@ -201,17 +211,23 @@ class KvsClient:
         return lattice.value
 
     def put_bytes(self, key: str, value: bytes) -> None:
-        """Write a last-writer-wins key. Our store always takes the new value. In an original Anna, one that
-        another client wrote shortly before may win."""
+        """Write a last-writer-wins key.
+
+        Our store always takes the new value. In an original Anna, a value that another client wrote shortly
+        before may win.
+        """
         self._wait(self.put_bytes_future(key, value))
 
     def put_expiring(self, key: str, value: bytes, ttl_s: int) -> None:
-        """As `put_bytes`, but our store removes the key after `ttl_s` seconds."""
+        """Write a last-writer-wins key, which our store removes after `ttl_s` seconds."""
         self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True))
 
     def get_future(self, key: str, wait_s: float = 0.0) -> Future[Lattice | None]:
-        """As `get`, without waiting. If the key does not exist, our store answers as soon as it does, or
-        after `wait_s` seconds, but at most half the time-out."""
+        """Return a future of the key's lattice.
+
+        If the key does not exist, our store answers as soon as it does, or after `wait_s` seconds. That wait
+        is at most half the time-out.
+        """
         wait_ms = int(min(wait_s, self._timeout_s / 2) * 1000)
         return self._submit(self._read_one(key, wait_ms))
 
@@ -221,8 +237,11 @@ class KvsClient:
     def put_future(
         self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False
     ) -> Future[None]:
-        """With `ttl_s`, our store removes the key after so many seconds. With `replaces`, a last-writer-wins
-        lattice replaces our store's value whatever its timestamp."""
+        """Merge a lattice into the key's value, and return a future of the write.
+
+        With `ttl_s`, our store removes the key after that many seconds. With `replaces`, a last-writer-wins
+        lattice replaces our store's value whatever its timestamp.
+        """
         if _is_large(lattice):
             return self._submit(write_large(self._exchange, key, lattice, ttl_s, replaces=replaces))
         return self._submit(write(Operation.put({key: lattice}, ttl_s, replaces=replaces)))
@@ -230,7 +249,7 @@ class KvsClient:
     def put_many_future(
         self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False
     ) -> Future[None]:
-        """As `put_future`. Several lattices have to be small."""
+        """Write lattices like `put_future`, in one operation. If there are several, each has to be small."""
         if len(lattices) == 1:
             return self.put_future(*next(iter(lattices.items())), ttl_s, replaces=replaces)
         return self._submit(write(Operation.put(lattices, ttl_s, replaces=replaces)))
@@ -303,7 +322,7 @@ class KvsClient:
         return task.future
 
     def _wait(self, future: Future[T]) -> T:
-        """Return the result. This has no time limit of its own: requests have, and a task ends with them."""
+        """Wait for a future's result. This needs no time limit, because each request has one."""
         if self.is_in_callback():
             raise KvsError("a callback of a key-value client must not wait for it: use the _future methods")
         return future.result()
@@ -390,8 +409,10 @@ def _is_large(lattice: Lattice) -> bool:
 def _bind(
     context: zmq.Context[zmq.Socket[bytes]], ip: str, keys: Keys | None
 ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
-    """Return the sockets for responses and addresses. Original clients need ports with an offset, but stores
-    answer at any port."""
+    """Bind and return the sockets for responses and for addresses.
+
+    Ports with an offset are preferred, as original clients use them. But stores answer at any port.
+    """
 
     def bound(port: int) -> zmq.Socket[bytes]:
         return bind_pull(

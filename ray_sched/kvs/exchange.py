@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.02
 """Mean pause after the first try. Each further pause is twice as long, up to `MAX_PAUSE_S`."""
 MAX_PAUSE_S: Final = 0.5
 SLOWEST_BYTES_PER_S: Final = 1 << 20
-"""A request may take longer if it is large: as long as this speed needs."""
+"""A large request gets extra time: as long as its bytes take at this speed."""
 MAX_CACHED_KEYS: Final = 100_000
 """For how many keys the servers are remembered."""
 RETRIED_ERRORS: Final = (anna.WRONG_THREAD, anna.TIMEOUT, anna.NO_SERVERS)
@@ -76,7 +76,7 @@ class Operation:
     """How long our server may wait for a key that does not exist. Anna answers at once."""
 
     only_locates: bool = False
-    """Whether the operation is done when the servers are known."""
+    """True if the operation is done when the servers are known."""
 
     results: Results = field(default_factory=dict)
     """The answers so far. None means that the key does not exist, was written, or is in `offers`."""
@@ -152,7 +152,7 @@ class Operation:
 
     @classmethod
     def remove(cls, key: str, empty: Lattice) -> Operation:
-        """Anna cannot remove keys, and stores `empty` instead."""
+        """Return an operation that removes a key. Anna cannot do that, and stores `empty` instead."""
         operation = cls.put({key: empty})
         operation.tuples[key].remove = True
         return operation
@@ -192,13 +192,15 @@ class Exchange:
         self._requests: dict[str, tuple[Operation, int]] = {}
         """The operation of each request, and its try."""
         self.part_bytes = 0
-        """In which parts the servers take large values; 0 if they do not, or no server is known yet."""
+        """The size of the parts in which servers take large values; 0 if they take none, or none is known
+        yet.
+        """
         self._timers: list[tuple[float, int]] = []
         """A heap of (due, operation number). Entries of finished operations and earlier tries are skipped."""
         self._numbers = 0
 
     def next_due(self) -> float | None:
-        """When to call `tick`; None if nothing is in flight."""
+        """Return when to call `tick`; None if nothing is in flight."""
         while self._timers:
             due, number = self._timers[0]
             operation = self._operations.get(number)
@@ -448,7 +450,7 @@ class Exchange:
 
 
 def _error_in(operation: Operation, result: anna.KeyTuple) -> int:
-    """Return the error of an answer. An original Anna shows two things in the lattice type instead."""
+    """Return the error of an answer. For two cases, an original Anna shows it only in the lattice type."""
     if operation.type == anna.GET and result.error == anna.KEY_DNE and result.lattice_type:
         return anna.NO_ERROR  # the key exists, and its value is empty
     if operation.type == anna.PUT and not result.error:

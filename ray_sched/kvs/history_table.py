@@ -15,7 +15,7 @@ from ray_sched.wire import jobs_pb2 as pb
 
 KEPT_S: Final = 7 * 86_400
 MAX_FUNCTIONS: Final = 1000
-"""In one answer: those with the most failures, and then with the most calls."""
+"""The most functions in one answer. Those with the most failures come first, then those with most calls."""
 
 CREATE_HISTORY: Final = (
     """
@@ -41,7 +41,7 @@ _COUNTS: Final = [each.name for each in fields(Tally)]
 
 
 def add(connection: sqlite3.Connection, rows: Sequence[MinuteRow]) -> None:
-    """Add counts, and delete those that are too old. The caller has a transaction."""
+    """Add counts, and delete those that are too old. The caller must have begun a transaction."""
     connection.executemany(_ADD, [(row.minute, row.function, *astuple(row.tally)) for row in rows])
     connection.execute("DELETE FROM history WHERE minute < ?", (rows[-1].minute - KEPT_S,))
 

@@ -1,7 +1,8 @@
 """The embedded store on the network. It speaks Anna's protocol, as routing tier and storage server in one.
 
 Every client that may connect may read and write all keys, because Anna's protocol has no users. Without
-`security.curve` that is everybody who reaches the port, else clients and executors with a key.
+`security.curve` that is everybody who reaches the port. With it, that is the clients and executors with an
+access key.
 
 `ray_sched.kvs.exchange` explains the protocol. One thread serves all requests: it applies those that have
 arrived, commits them together, and only then answers. So a write that was answered is durable. Answers are
@@ -49,13 +50,15 @@ MAX_ANSWER_BYTES: Final = 1 << 28
 clients ask again."""
 BATCH: Final = 32
 BATCH_BYTES: Final = 1 << 20
-"""A batch of requests is not larger unless a single one is, so that no client waits long. The same holds for
-the answers to clients that read parts."""
+"""The most bytes in a batch of requests, so that no client waits long. A single request may be larger.
+
+The same limit holds for the answers to clients that read parts.
+"""
 SMALL_BYTES: Final = 1 << 12
 """Smaller values are never sent in parts."""
 MAX_WAIT_MS: Final = 10_000
 ROW_WAIT_MS: Final = 100
-"""The longest wait for the result of a job. It may come to the job's row, which no write announces."""
+"""The longest wait for the result of a job. The result may go to the job's row, without a write here."""
 MAX_WAITING: Final = 100_000
 """How many requests may wait for a key to exist. Further ones are answered at once."""
 
@@ -94,7 +97,10 @@ class KvsServer:
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Raises PortTakenError, ConfigError, KvsError, and what opening the store raises."""
+        """Bind the ports, open the store, and start the thread.
+
+        Raises PortTakenError, ConfigError, KvsError, and what opening the store raises.
+        """
         if self._thread is not None:
             raise KvsError("the key-value server was started already")
         context = new_context()
@@ -167,7 +173,8 @@ class KvsServer:
                     if socket in ready:
                         self._answer(clients, self._name_servers, receive_batch(socket))
                 requests = receive_batch(storage, BATCH, BATCH_BYTES) if storage in ready else []
-                self._answer(clients, self._apply, requests)  # without requests, too: others may be due
+                # also without requests: deferred ones may be due
+                self._answer(clients, self._apply, requests)
                 for socket in filter(has_message, ready):
                     readiness.check(socket)
         finally:

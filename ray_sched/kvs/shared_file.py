@@ -1,8 +1,8 @@
 """Connections of several processes to the store's file.
 
-Only SQLite reads, applies and removes its log, `PATH-wal`. But it applies any log that it finds beside a
-file, also beside a copy that was put there after a kill. So we refuse to open a file that evidently does not
-belong to the log, and change neither of them.
+Only SQLite reads, applies and removes the file's log, `PATH-wal`. But it applies any log that it finds beside
+a file, also beside a copy that was put there after a kill. So we refuse to open a file that evidently does
+not belong to the log, and change neither of them.
 
 The evidence is a `_Stamp`, which each transaction changes. SQLite reads it twice: from the file alone, and
 through the log. The file has to be in the state in which the log's generation began, or in a state of that
@@ -41,9 +41,9 @@ _STAMP: Final = "UPDATE stamps SET latest = randomblob(8), number = number + 1"
 _NEW_GENERATION: Final = "UPDATE stamps SET previous = latest, generation = randomblob(8)"
 
 _GATE: Final = 0
-"""Held while a connection opens or closes."""
+"""The byte that is locked while a connection opens or closes."""
 _OPEN: Final = 1
-"""Shared by all connections."""
+"""The byte on which every open connection has a shared lock."""
 _WRITER: Final = 2
 _STORE: Final = 3
 _POLL_S: Final = 0.0002
@@ -58,17 +58,17 @@ _ROLLBACK_MODE: Final = bytes([1, 1])
 
 class _Stamp(NamedTuple):
     previous: bytes = b""
-    """`latest` of the file when this generation began."""
+    """The file's `latest` when this generation began."""
     latest: bytes = b""
-    """Random for each transaction. Empty before format 3."""
+    """A random value for each transaction. Empty before format 3."""
     generation: bytes | None = None
-    """Random. None until the first checkpoint with format 4."""
+    """A random value for each generation. None until the first checkpoint with format 4."""
     number: int = 0
     """Counts the transactions."""
 
 
 class _Locks:
-    """The locks of one connection. It starts with `_GATE`."""
+    """The locks of one connection. The constructor takes `_GATE`."""
 
     def __init__(self, path: str) -> None:
         self._path = f"{path}-lock"
@@ -85,7 +85,7 @@ class _Locks:
             os.close(self.file)
 
     def set(self, byte: int, kind: int = fcntl.F_WRLCK) -> bool:
-        """Return False if another connection has the lock."""
+        """Try to set the lock on a byte. Return False if another connection has it."""
         try:
             fcntl.fcntl(self.file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, byte, 1, 0))
         except OSError as error:
@@ -138,7 +138,10 @@ class SharedConnection(sqlite3.Connection):
             raise
 
     def claim(self, timeout_s: float) -> None:
-        """Become the file's only store: it reads from its memory, and would miss the writes of another."""
+        """Become the file's only store.
+
+        A store reads from its memory, and would miss another one's writes.
+        """
         self._locks.take(_STORE, timeout_s)
 
     def free_bytes(self) -> int:
@@ -148,8 +151,10 @@ class SharedConnection(sqlite3.Connection):
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """Keep other connections from writing and from checkpoints. SQLite's own wait sleeps for up to
-        0.1 s at a time."""
+        """Keep other connections from writing and from making checkpoints.
+
+        This replaces SQLite's own wait, which sleeps for up to 0.1 s at a time.
+        """
         self._locks.take(_WRITER)
         try:
             yield
@@ -199,11 +204,11 @@ class SharedConnection(sqlite3.Connection):
             return 0
 
     def close(self) -> None:
-        """The last connection leaves one file. May be called again."""
+        """Close the connection. The last one removes the files beside the store's. May be called again."""
         if self._is_open:
             self._is_open = False
             with suppress(sqlite3.OperationalError):
-                self._locks.take(_GATE)  # of two that close at once, neither would be the last
+                self._locks.take(_GATE)  # otherwise, of two that close at once, neither would be the last
             super().close()
             self._locks.close()
 
@@ -218,7 +223,7 @@ def is_open(path: str) -> bool:
 
 @contextmanager
 def kept_closed(path: str) -> Iterator[None]:
-    """Let new connections to the file wait. Raises KvsError if it is open, and OSError."""
+    """Make new connections to the file wait. Raises KvsError if the file is open, or OSError."""
     with closing(_Locks(path)) as locks:
         if not locks.set(_OPEN):
             raise KvsError(f"a group has {path} open; stop it first with: ray-sched down")
@@ -243,7 +248,7 @@ def _roll_back(path: str, timeout_s: float) -> None:
 
 
 def _has_foreign_log(path: str, timeout_s: float) -> bool:
-    """Return True only with evidence. In doubt, SQLite applies the log."""
+    """Return whether the log evidently belongs to another file. Without evidence, SQLite applies the log."""
     if not _start_of(f"{path}-wal", 1):
         return False
     header = _start_of(path, _MODE_OFFSET + len(_ROLLBACK_MODE))
@@ -259,7 +264,7 @@ def _has_foreign_log(path: str, timeout_s: float) -> bool:
 
 
 def _stamp_of(path: str, timeout_s: float, *, without_log: bool) -> _Stamp | None:
-    """Return None if it cannot be read."""
+    """Return the file's stamp; None if it cannot be read."""
     with suppress(sqlite3.DatabaseError), read_only(path, timeout_s, without_log=without_log) as reader:
         if reader.execute("PRAGMA user_version").fetchone()[0] < 3:
             return _Stamp()

@@ -37,7 +37,7 @@ V = TypeVar("V")
 OVERHEAD_BYTES: Final = 200
 """Bytes that a key takes in memory beside its name and value."""
 MAX_RESULTS: Final = 1 / 16
-"""The share of the store that results may take which were also sent to their callers."""
+"""The share of the store for results that were also sent to their callers."""
 MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
 MAX_WITH_GIVEN: Final = 1 / 2
@@ -46,7 +46,10 @@ SWEPT_PARTS: Final = 16
 """How many parts of large values `sweep` deletes at once."""
 MIN_RECHECK_S: Final = 10.0
 MAX_RECHECK_S: Final = 3600.0
-"""An expired key that a job needs is checked again after as long as it is overdue, within these limits."""
+"""The limits of the pause before an expired key that a job needs is checked again.
+
+Within them, the pause is as long as the key is overdue.
+"""
 
 
 class StoreFullError(KvsError):
@@ -62,7 +65,7 @@ class _Share:
         self._bytes = 0
 
     def set(self, key: str, size: int) -> int:
-        """Make the key the latest, or forget it if its size is 0. Returns its size before."""
+        """Make the key the latest, or forget it if its size is 0. Returns its previous size."""
         before = self._sizes.pop(key, 0)
         self._bytes += size - before
         if size:
@@ -70,7 +73,7 @@ class _Share:
         return before
 
     def excess(self) -> str | None:
-        """Return the oldest key if all of them take too much."""
+        """Return the oldest key if the values take more than the share; otherwise None."""
         return next(iter(self._sizes)) if self._bytes > self._max_bytes and len(self._sizes) > 1 else None
 
 
@@ -159,9 +162,10 @@ class Store:
         return None if value is None else value.lattice
 
     def put(self, key: str, lattice: Lattice, ttl_s: float = 0, *, replaces: bool = False) -> None:
-        """Merge a lattice into the key's value. With `ttl_s`, the key expires after so many seconds, unless
-        another value wins. With `replaces`, a last-writer-wins value wins whatever its timestamp, and a set
-        replaces such a value.
+        """Merge a lattice into the key's value.
+
+        With `ttl_s`, the key expires after that many seconds, unless another value wins. With `replaces`, a
+        last-writer-wins value wins whatever its timestamp, and a set replaces a last-writer-wins value.
 
         The write is committed on return, or at the end of the surrounding batch. After
         LatticeMismatchError, StoreFullError, KvsError, or BadMessageError for a long key, nothing has
@@ -185,7 +189,7 @@ class Store:
             self._limit(key)
 
     def _value_to_merge(self, key: str, lattice: Lattice, replaces: bool) -> StoredValue | None:
-        """Return None if the lattice begins a new value. Raises as `put` does."""
+        """Return the value to merge a lattice into; None if it begins a new one. Raises as `put` does."""
         value = self._values.get(key)
         if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
             self._discard_unless(None, lattice)
@@ -234,7 +238,7 @@ class Store:
         elif key in self._values:
             now = self._clock()
             self._set_expiry(key, min(now, self._expiries.get(key, now)))
-            if share := self._share_of(key):  # it cannot make room for others
+            if share := self._share_of(key):  # a key that stays cannot make room for others
                 self.on_failure(partial(share.set, key, share.set(key, 0)))
 
     def _is_used(self, key: str) -> bool:
@@ -346,7 +350,7 @@ class Store:
             self._undo, self._discarded = [], []
 
     def on_failure(self, undo: Callable[[], object]) -> None:
-        """Call this function if the batch is not committed."""
+        """Register a function that is called if the batch is not committed."""
         self._undo.append(undo)
 
     def _commit(self, batch: Batch) -> None:
@@ -370,7 +374,7 @@ class Store:
             self._file = None
 
     def _set(self, table: dict[str, V], key: str, value: V | None) -> None:
-        """Set or remove an entry, until the batch fails."""
+        """Set or remove an entry. This is undone if the batch fails."""
         before = table.get(key)
         _put(table, key, value)
         self.on_failure(lambda: _put(table, key, before))
@@ -402,7 +406,9 @@ class Store:
         return self._results if key.startswith(RESULTS) else None
 
     def _limited_bytes(self, key: str) -> int:
-        """Return 0 for a key that is gone, and for functions that stay or are small."""
+        """Return the bytes that count against a key's share: 0 if it is gone, or a lasting or small
+        function.
+        """
         value = self._values.get(key)
         if value is None:
             return 0

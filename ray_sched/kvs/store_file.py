@@ -3,8 +3,8 @@
 Each row of `parts` merges into its key's value, so a write adds or replaces few rows. Large values have their
 bytes in `large`, in parts that are written as they arrive.
 
-The Ingress keeps jobs in tables of its own in the same file, through `open_shared`. Of those, the store reads
-only single rows: of `uses`, and of `jobs` for their results.
+The Ingress keeps jobs in tables of its own in the same file, through `open_shared`. Of these tables, the
+store reads only single rows: of `uses`, and of `jobs` for their results.
 
 A new format gets the next number and a step in `FORMATS`, which turns a file of the format before into one of
 the new format. `tests/kvs` has a file of each format.
@@ -56,14 +56,16 @@ TABLES: Final = ("parts", "large", "expiries", "stamps")
 MAX_PARTS: Final = 1 << 20
 PAGE_BYTES: Final = 4096
 CHECKPOINT_PAGES: Final = 500
-"""After so many pages, SQLite moves them from its log to the file."""
+"""When its log has this many pages, SQLite moves them to the file."""
 SPLIT_BYTES: Final = 50 * PAGE_BYTES
-"""More than the pages take that SQLite splits for a write."""
+"""An upper bound for the size of the pages that SQLite splits for one write."""
 CHECKED_BYTES: Final = 1 << 20
-"""After so many bytes, the store checks again how much room the disk has."""
+"""After writing this many bytes, the store checks again how much room the disk has."""
 RESERVE_BYTES: Final = 1 << 22
-"""Room on the disk that only deleting may use, and the room that SQLite's log has from the start. The log
-stays shorter, unless a single write is larger."""
+"""The room on the disk that only deleting may use.
+
+SQLite's log also gets this much room from the start. It stays shorter, unless a single write is larger.
+"""
 
 
 class DiskFullError(KvsError):
@@ -137,7 +139,9 @@ def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
     with _as_kvs_error(path), ExitStack() as on_failure:
         connection = on_failure.enter_context(closing(SharedConnection(path, timeout_s)))
         with read_only(path, timeout_s) as reader:
-            _format(path, reader)  # once a connection that can write has read, its close changes the file
+            # Check the format read-only: once a connection that can write has read, its close changes the
+            # file.
+            _format(path, reader)
         with connection.turn():
             connection.execute("PRAGMA journal_mode=WAL")
         connection.execute(f"PRAGMA synchronous={synchronous}")
@@ -332,7 +336,9 @@ class StoreFile:
             raise
 
     def _check_room(self, size: int) -> None:
-        """Leave the last room on the disk to deleting, unless the file itself has room."""
+        """Raise DiskFullError if a write needs the disk's reserve for deleting, and the file has no free
+        pages.
+        """
         self._room_bytes -= size
         if self._room_bytes >= 0:
             return
