@@ -57,9 +57,7 @@ class Apps:
         self._deadlines: dict[str, float] = {}
         """The deadlines of the starting releases, by kind."""
         self._left_to_lender: dict[str, int] = {}
-        """For each starting release that has found no room: how many executors the serving one keeps
-        meanwhile.
-        """
+        """For each starting release without room: how many executors the serving one keeps meanwhile."""
         self._changed = threading.Event()
         self._warnings = RateLimitedWarnings(log)
 

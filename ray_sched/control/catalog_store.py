@@ -272,8 +272,9 @@ class CatalogStore:
         return dags
 
     def erase_dag(self, name: str) -> None:
-        """Erase a DAG by writing an empty value, because Anna's protocol cannot delete. Peers take it as
-        deleted.
+        """Erase a DAG by writing an empty value, because Anna's protocol cannot delete.
+
+        Peers take it as deleted.
 
         If the store fails, `retry_erasing` tries again. `load_dags` skips the DAG until then.
         """

@@ -83,8 +83,9 @@ async def _final(result: Any) -> Any:
 
 
 class HandleMethods:
-    """The methods that `docs/ray.md` describes. Those that make calls get the options as their first
-    argument.
+    """The methods that `docs/ray.md` describes.
+
+    Those that make calls get the options as their first argument.
     """
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:

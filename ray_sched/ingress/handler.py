@@ -1,6 +1,6 @@
 """Connects the `CallOwner` with the Ingress's journal, its senders, and the other actors.
 
-It has no socket and no thread: `IngressLoop` adds those.
+This module has no socket and no thread: `IngressLoop` adds those.
 
 `flush` writes the journal before anything is sent, and `save` comes before each reply. So a restarted Ingress
 knows every call that it has accepted, and every run that it has sent. The rows of jobs follow the journal.
@@ -119,8 +119,10 @@ class CallHandler:
         now: float,
         in_loop: InLoop | None = None,
     ) -> None:
-        """`in_loop` lets other threads call a function in the loop. Without it, the handler waits for the
-        disk."""
+        """`in_loop` lets other threads call a function in the loop.
+
+        Without it, the handler waits for the disk.
+        """
         self._config = config
         self._outside = outside
         self._files = files

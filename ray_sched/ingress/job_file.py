@@ -88,8 +88,9 @@ ROOM_BYTES: Final = RESERVE_BYTES + (1 << 20)
 
 
 class Stamp(NamedTuple):
-    """Identifies a durable file and the state of its jobs. The defaults stand for any file that is not
-    durable.
+    """Identifies a durable file and the state of its jobs.
+
+    The defaults stand for any file that is not durable.
     """
 
     inode: int = 0

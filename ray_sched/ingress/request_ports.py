@@ -76,8 +76,10 @@ class Counts(Counter[str]):
 
 
 class Limit(NamedTuple):
-    """Size limit for the messages of a port. Larger ones are refused with a reason. Above `hard_bytes`,
-    ZeroMQ closes the connection."""
+    """Size limit for the messages of a port.
+
+    Larger ones are refused with a reason. Above `hard_bytes`, ZeroMQ closes the connection.
+    """
 
     max_bytes: int
     setting: str = ""
@@ -237,8 +239,9 @@ def count_refusal(counts: Counter[str], reply: Reply) -> None:
 
 
 class Connections:
-    """Tracks the connections of a socket. Their numbers are used again: read `closed` before noting a new
-    one.
+    """Tracks the connections of a socket.
+
+    Their numbers are used again: read `closed` before noting a new one.
     """
 
     def __init__(self, server: Socket) -> None:

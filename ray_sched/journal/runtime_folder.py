@@ -1,6 +1,6 @@
 """The folder for files that outlive a process, but not the machine's next start.
 
-It may be removed at any time. Whoever needs it makes it again, with its own files.
+The folder may be removed at any time. Whoever needs it makes it again, with its own files.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ MAX_PAUSE_S: Final = 0.5
 SLOWEST_BYTES_PER_S: Final = 1 << 20
 """A large request gets extra time: as long as its bytes take at this speed."""
 MAX_CACHED_KEYS: Final = 100_000
-"""For how many keys the servers are remembered."""
+"""The most keys whose servers are remembered."""
 RETRIED_ERRORS: Final = (anna.WRONG_THREAD, anna.TIMEOUT, anna.NO_SERVERS)
 
 

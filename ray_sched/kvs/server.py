@@ -46,8 +46,10 @@ M = TypeVar("M", bound=Message)
 Answer = tuple[str, Message]
 
 MAX_ANSWER_BYTES: Final = 1 << 28
-"""How much the answers to one batch of requests may hold. Further keys are answered with TIMEOUT, so that
-clients ask again."""
+"""How much the answers to one batch of requests may hold.
+
+Further keys are answered with TIMEOUT, so that clients ask again.
+"""
 BATCH: Final = 32
 BATCH_BYTES: Final = 1 << 20
 """The most bytes in a batch of requests, so that no client waits long. A single request may be larger.

@@ -78,7 +78,7 @@ class Single(StoredValue):
     _written_at = 0
     """The timestamp that a write needs to win."""
     _is_own_time = False
-    """Whether `_written_at` was not ahead of this machine's clock. If it is now, the clock was set back."""
+    """True if `_written_at` was not ahead of our clock when set. If it is now, the clock was set back."""
 
     def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
         before, written_before, was_own_time = self.lattice, self._written_at, self._is_own_time
@@ -166,7 +166,7 @@ class CausalVersions(StoredValue):
         self._versions: dict[VectorClock, tuple[int, Content]] = {}
         """The row and the content of each version."""
         self._clocks: dict[str, dict[VectorClock, None]] = {}
-        """By writer, the versions that include a write of it."""
+        """For each writer, the versions that include one of its writes."""
         self._rows = 0
 
     @property

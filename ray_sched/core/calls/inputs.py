@@ -266,9 +266,7 @@ class Inputs:
         return sizes
 
     def serialized(self, call: Call, ip: str, now: float) -> bytes:
-        """Return the serialized inputs that are appended to a call's arguments in a run on the machine
-        `ip`.
-        """
+        """Return the serialized inputs that follow a call's arguments in a run on the machine `ip`."""
         answers = {}
         for each in self.of.get(call, ()):
             answers[each.id] = self.answer_of(each)

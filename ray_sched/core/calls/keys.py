@@ -25,8 +25,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import advised, parse
 
 REMEMBERED_S: Final = 3600.0
-"""The default of `key_ttl_s`, and the longest time that an ended call stays in memory for its idempotency
-key.
+"""The default of `key_ttl_s`.
+
+It is also the longest time that an ended call stays in memory for its idempotency key.
 """
 MAX_REMEMBERED: Final = 1_000_000
 

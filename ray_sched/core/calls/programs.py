@@ -154,8 +154,9 @@ class Programs:
                 self._save(known, now)
 
     def missing(self, now: float) -> list[Program]:
-        """Return the programs that have not reconnected to a restarted Ingress in time. This happens only
-        once.
+        """Return the programs that have not reconnected to a restarted Ingress in time.
+
+        This happens only once.
 
         Such a program sleeps, or has died before it could report again. If it has died, its address refuses
         connections.

@@ -5,8 +5,8 @@ where `blobs.py` says.
 
 | the call has | its result is stored at | the caller is answered |
 | --- | --- | --- |
-| a key for the result, or no address | that key, or its id | after the write |
-| the option `key` or `detached` | `ONCE` and its id | at once; if it is large, after the write |
+| a store key for the result, or no address | that store key, or its id | after the write |
+| an idempotency key, or `detached` | `ONCE` and its id | at once; if it is large, after the write |
 | run for `LONG_CALL_S` | `RESULTS` and its id | at once |
 
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
@@ -99,8 +99,10 @@ class Results:
         self.futures = HeldFutures()
         self.backlog = Backlog(config.scheduler)
         self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
-        """Further clients that wait for a call, each with its own name for it. They ask again after a
-        restart."""
+        """Further clients that wait for a call, each with its own name for it.
+
+        They ask again after a restart.
+        """
         self._unwritten: set[Call] = set()
         """Calls that will be answered once their results are stored."""
         self._restored: deque[tuple[float, Sequence[Call]]] = deque()

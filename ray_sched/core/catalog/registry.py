@@ -33,9 +33,7 @@ LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
 
 
 KINDS: Final = "ray_sched/kinds"
-"""The store key of a `StringSet` with "KIND NAME" for each function that was registered with a kind of
-executor.
-"""
+"""The store key of a `StringSet` with "KIND NAME" for each function that has a kind of executor."""
 
 
 def kinds_in(stored: bytes | None) -> dict[str, str]:

@@ -60,8 +60,8 @@ class Outcomes:
     """The runs of all schedulers, and their outcomes. Not thread-safe.
 
     Args:
-        addresses: Those of the schedulers.
-        save: Adds a record to the journal, whose `snapshot` is that of this object.
+        addresses: The addresses of the schedulers.
+        save: Adds a record to the journal, which takes its snapshots from this object's `snapshot`.
         new_session: Returns a random number that is not 0.
         first_report: A number above those of all earlier processes, unless the clock was set back.
     """

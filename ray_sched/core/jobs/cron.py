@@ -1,5 +1,6 @@
-"""The times of a cron expression in a time zone. The syntax is that of `crontab(5)`, with optional seconds
-first.
+"""The times of a cron expression in a time zone.
+
+The syntax is that of `crontab(5)`, with optional seconds first.
 
 An expression for all hours follows real time, so its intervals stay the same when the clocks change. Any
 other expression follows the wall clock. If a change repeats a time, only the first one counts. If a change

@@ -83,8 +83,7 @@ class Ledger:
         self.gates: dict[Address, int] = {}
         """The executors whose further messages have to wait, each with the number of the commit."""
         self.unstored: dict[Call, float] = {}
-        """The ended calls whose results or inputs are on their way to the store, with their end times, in
-        order.
+        """The ended calls whose results or inputs are not in the store yet, with their end times, in order.
         """
         self.unconfirmed: set[Call] = set()
         """New calls that are refused if their commit fails."""

@@ -6,8 +6,8 @@ lost result again.
 
 | event | the values |
 | --- | --- |
-| an executor cannot read the program's files | go to the store: the Ingress tells the program |
-| it cannot read them there either, or is an original one | go into the message, and leave this table |
+| an executor cannot read the program's files | go to the store: the Ingress asks the program for that |
+| the executor cannot read the store either, or is an original one | go into the call's message |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
 This state follows from the arguments in the table of calls, so it needs no records in the journal. A job that

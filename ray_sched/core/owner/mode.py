@@ -1,4 +1,4 @@
-"""Whether the group keeps its jobs, whether it is stopping, and whether it waits for the store."""
+"""The group's mode: whether it keeps its jobs, is stopping, or waits for the store."""
 
 from __future__ import annotations
 

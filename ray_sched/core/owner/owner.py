@@ -333,8 +333,9 @@ class CallOwner:
         return self._passing_on(self._restoring.restore(now), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
-        """Restore the locks and limits. This is the last step of a restart, when the table has all open
-        calls.
+        """Restore the locks and limits.
+
+        This is the last step of a restart, when the table has all open calls.
         """
         calls, due_at = self.table.calls.values(), self._accepting.due_at
         self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)

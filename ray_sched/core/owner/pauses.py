@@ -14,8 +14,9 @@ from ray_sched.core.slices import SLICE
 
 
 class Pauses:
-    """The timers of waiting calls. A job with a pause above `longest_timer_s` has none: the `Ledger` resumes
-    it.
+    """The timers of waiting calls.
+
+    A job with a pause above `longest_timer_s` has none: the `Ledger` resumes it.
     """
 
     def __init__(self, table: CallTable, longest_timer_s: float) -> None:

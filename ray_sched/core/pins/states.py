@@ -95,8 +95,9 @@ class PinTable:
     def __init__(self, history: Ring) -> None:
         self._history = history
         self._groups: dict[Hashable, dict[TrackedPin, None]] = {}
-        """The pins by state, by executor, and by DAG while the DAG needs them. Each group is in insertion
-        order.
+        """The pins by state, by executor, and by DAG while the DAG needs them.
+
+        Each group is in insertion order.
         """
         self.actors: set[Address] = set()
         """Executors that are Ray actors."""

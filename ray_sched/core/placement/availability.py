@@ -53,8 +53,9 @@ class Availability:
     """The pools of executors that may get a call. `ExecutorTable` adds which executors exist."""
 
     def __init__(self, config: Config, places_calls: bool) -> None:
-        """Without `places_calls`, the table serves pins only. Then our executors are `free` like original
-        ones.
+        """Without `places_calls`, the table serves pins only.
+
+        Then our executors are `free` like original ones.
         """
         self._places_calls = places_calls
         self._policy = config.policy

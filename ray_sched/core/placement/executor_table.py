@@ -8,8 +8,8 @@ An executor is gone when
 - it has sent no status for `executor_timeout_s`, or
 - Ray reports its death, or its next process reports for the first time.
 
-It is then removed from the table. Only an executor that Ray restarts stays there, but holds nothing and gets
-no call until its new process has sent a status.
+An executor that is gone is removed from the table. Only one that Ray restarts stays there, but holds nothing
+and gets no call until its new process has sent a status.
 
 A status lists all functions that an executor holds. If a function is missing, the executor was restarted or
 has unpinned it. New pins are an exception for a short time: the answer to a pin, and a status that was sent

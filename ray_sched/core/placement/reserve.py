@@ -65,8 +65,9 @@ class Reserve:
         return executor is not None and executor in self._table.deep_room and not executor.least_depth
 
     def age(self, now: float) -> None:
-        """Update which clients are heavy, and end a reservation that is not needed. Call this at each
-        heartbeat.
+        """Update which clients are heavy, and end a reservation that is not needed.
+
+        Call this at each heartbeat.
         """
         reserved, executors = self.executor, self._table.reporting[self._kind].items
         self._heavy = {client: at for client, at in self._heavy.items() if now - at < HEAVY_S}

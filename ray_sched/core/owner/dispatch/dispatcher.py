@@ -528,8 +528,10 @@ class Dispatcher:
         self._executors.book(executor)
 
     def _hand_over_dag(self, plan: Plan, call: Call, now: float) -> bool:
-        """Send a DAG call to the executors that hold its functions. Returns False if it has to wait until
-        executors start. Raises RaySchedError."""
+        """Send a DAG call to the executors that hold its functions.
+
+        Returns False if it has to wait until executors start. Raises RaySchedError.
+        """
         executors, header, given = self._executors, call.header, _given(call.arguments)
         requests = {}
         if may_refer(call.arguments):

@@ -39,7 +39,10 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 
 RESULTS_PER_EXECUTOR: Final = 1
 SPARE_RESULTS: Final = 2
-"""A full backlog has at least this many results beyond those for the executors, so that no reader idles."""
+"""A full backlog has at least this many results more than the executors need, however large they are.
+
+With fewer, its readers would idle.
+"""
 NEXT_CONSUMERS: Final = 6
 """How many of the calls after a producer are checked. Later calls join it with unrelated work."""
 MAX_FOLLOWED: Final = 2000
@@ -100,7 +103,7 @@ class Pacing:
         self._blobs = blobs
         self._inputs = inputs
         self._places: dict[Call, tuple[ProducerLine, list[Call | Function]]] = {}
-        """The line of each producer, and its keys in `_line_before`."""
+        """The line of each producer, and its entries in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
         """The line in front of each consumer or function, with the last producer that has joined it there."""
         self._early: dict[CallerId, EarlyCalls] = {}
