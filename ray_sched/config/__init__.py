@@ -226,7 +226,7 @@ class KvsConfig:
         choices=("normal", "causal"),
     )
     result_ttl_s: int = setting(
-        86_400, "Results expire after this time unless the caller chose their key; 0: never.", minimum=0
+        86_400, "Results expire after this time unless the caller chose their store key; 0: never.", minimum=0
     )
     max_bytes: int = setting(
         2**32, "Size of the embedded store. Writes that would exceed it are refused.", minimum=1 << 20
@@ -254,7 +254,7 @@ class GossipConfig:
 class SecurityConfig:
     curve: str = setting(
         "",
-        "Folder with the group's keys: only peers with a key can connect. Empty: anybody can.",
+        "Folder with the access keys: only peers with such a key can connect. Empty: anybody can.",
         kind="folder",
     )
 
