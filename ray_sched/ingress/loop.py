@@ -33,7 +33,7 @@ from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
@@ -394,7 +394,12 @@ class IngressLoop:
         if body.startswith(PROGRAM):
             # the connection's number may be in use again
             self._on_connections_closed(self._connections.events, now)
-            id, address, name = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
+            words = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
+            if len(words) < 3:
+                raise BadMessageError(
+                    "a program needs an id, an address and a name, with spaces between them"
+                )
+            id, address, name = words
             self.calls.on_program(id, address, name, self._connections.latest, now)
         elif body.startswith(GOODBYE):
             self.calls.on_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()), now)
