@@ -324,13 +324,14 @@ class WaitingCalls:
         self._count(queue, calls, -1)
         return calls
 
-    def remove(self, call: Call, *, for_good: bool = False) -> None:
+    def remove(self, call: Call, *, may_return: bool = False) -> None:
         """Take a call out of its queue, if it is in one.
 
-        The call may be added again only if it was next in its queue, or if `for_good` is true.
+        The call may be added again only if it was next in its queue, or if `may_return` is true. That takes
+        a search.
         """
         if isinstance(queue := call.queue, CallQueue):
-            if for_good:
+            if may_return:
                 queue.drop_entry(call)
             self._count(queue, queue.take(call, 1, False), -1)
 

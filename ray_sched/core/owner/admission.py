@@ -108,7 +108,7 @@ class Admission:
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
         """Give an open call a new header and arguments, and move it to the queue where it then belongs."""
         was_in_queue = call.queue is not None
-        self._dispatcher.waiting.remove(call, for_good=True)
+        self._dispatcher.waiting.remove(call, may_return=True)
         self._table.rewrite(call, header, arguments, now)
         if was_in_queue:
             self.place(call, now)

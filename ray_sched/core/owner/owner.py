@@ -197,7 +197,7 @@ class CallOwner:
         except BadMessageError as error:
             return [(root, error)]
         if not 1 < len(items) <= blocks.MAX_ITEMS or blocks.is_nested(block, items):
-            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} plain items"))]
+            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no blocks"))]
         if root in self.table.blocks:
             return []
         if (full := self._accepting.why_no_room(header, items, now)) is not None:

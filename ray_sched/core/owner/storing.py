@@ -67,5 +67,5 @@ class Storing:
         if was_stuck or not mode.is_store_stuck:
             return
         for call in [each for each in self._waiting if mode.waits_for_store(each.header)]:
-            self._waiting.remove(call)
+            self._waiting.remove(call, may_return=True)
             self._pauses.pause(call, now + STORE_PAUSE_S, now)

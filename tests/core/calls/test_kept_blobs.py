@@ -198,3 +198,14 @@ def test_results_do_not_pile_up_while_the_store_is_away(is_large: bool) -> None:
         group.kept(0, "first" + COPY)
     group.store()
     assert ids(group.later(STORE_PAUSE_S + 1)) == ["queued"]
+
+
+def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
+    group = Keeping(**{"scheduler.max_waiting_bytes": 10_000})
+    group.finish(*group.needs("first", detached=True), bytes(10_000))
+    group.needs("running")
+    assert group.needs("before") + group.needs("paused", detached=True) + group.needs("behind") == []
+    group.later(STORE_AWAY_S)
+    group.store()
+    group.later(STORE_PAUSE_S + 1)
+    assert [call.id for call in group.dispatcher.waiting] == ["before", "behind", "paused"]
