@@ -71,7 +71,7 @@ else:  # type checkers would accept any name
         "get": "future.result() returns the result of a call",
         "put": "client.share(value) uploads a value once for many calls",
     }
-    """For names that other libraries have."""
+    """Hints for names that other libraries have."""
 
     def __getattr__(name: str) -> Any:
         if name == "__version__":

@@ -15,7 +15,7 @@ else:
     import concurrent.futures
 
     class _AnyTimeoutError(TimeoutError, concurrent.futures.TimeoutError, asyncio.TimeoutError):
-        """What each of Python 3.10's three classes of this name catches."""
+        """A base that `except` catches with each of Python 3.10's three `TimeoutError` classes."""
 
 
 class RaySchedError(Exception):
@@ -178,11 +178,11 @@ class KvsError(RaySchedError):
 
 
 class KeyMissingError(KvsError, LookupError):
-    """The key does not exist."""
+    """The store key does not exist."""
 
 
 class LatticeMismatchError(KvsError, TypeError):
-    """The key holds a value of another lattice type."""
+    """The store key holds a value of another lattice type."""
 
 
 def why_command(id: str, host: str) -> str:
@@ -192,8 +192,7 @@ def why_command(id: str, host: str) -> str:
 
 
 def failed(what: str, error: RefusedError, why: str) -> RefusedError:
-    """Return the error that a caller gets: it names the call and, after a failed run, the command in
-    `why`."""
+    """Return the error that a caller gets. It names the call and, after a failed run, the `why` command."""
     reason = str(error)
     if not reason and isinstance(error, FunctionNotFoundError):
         reason = "no such function is registered: register it first"

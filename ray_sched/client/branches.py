@@ -26,7 +26,7 @@ _OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 UNKNOWN: Final[Any] = object()
 """Stands for a value that this module cannot know."""
 _DEPTH: Final = 8
-"""So many values of the stack are kept."""
+"""How many values of the stack are kept."""
 _CALLS: Final = ("CALL", "CALL_FUNCTION", "CALL_METHOD")
 _TESTING_NAMES: Final = frozenset(("isinstance", "type", "callable", "__class__"))
 _NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES", "NOT_TAKEN")
@@ -34,7 +34,7 @@ _NO_RESULT: Final = ("STORE_", "POP_", "JUMP", "NOP", "RESUME", "KW_NAMES", "NOT
 
 
 class Tests(Protocol):
-    """Gets the tests that the function makes, whatever their operands are. `place` names the line."""
+    """Receives every test that the function makes, with any operands. `place` names the line."""
 
     def has_placeholder(self, value: Any) -> bool: ...
     def on_is(self, value: Any, other: Any, place: str) -> None: ...
@@ -70,8 +70,11 @@ class _Watcher:
         return self.on_event
 
     def _is_followed(self, frame: FrameType) -> bool:
-        """Following is slow. So it is done only for code with tests, and in an installed package only for
-        functions that get a placeholder."""
+        """Return whether to follow the byte code of a frame.
+
+        Following is slow, so only code with tests is followed. In an installed package, the function must
+        also get a placeholder.
+        """
         file, package = frame.f_code.co_filename, str(frame.f_globals.get("__name__")).partition(".")[0]
         if file.startswith(_OURS) or package in sys.stdlib_module_names or not _has_tests(frame.f_code):
             return False
@@ -199,7 +202,7 @@ class _Get:
 
 
 def _is_subscript(instruction: dis.Instruction) -> bool:
-    """Since Python 3.14, `a[b]` is an operator like the others."""
+    """Return whether an instruction is `a[b]`. Since Python 3.14, that is an ordinary operator."""
     name = instruction.opname
     return name == "BINARY_SUBSCR" or (name == "BINARY_OP" and instruction.argrepr == "[]")
 

@@ -43,15 +43,17 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _WITHOUT_OBJECTS: Final = frozenset((FunctionType, type, str, RemoteFunction, RemoteDag))
-"""Other callables, such as methods and partial functions, are pickled with objects."""
+"""Callables of other types, such as methods and partial functions, are pickled with objects."""
 _SEQUENCES: Final = (list, tuple, range)
 _BRIEF: Final = 200
-"""The function of a map with so few items travels in its calls."""
+"""If a map has at most this many items, its function is sent inside its calls."""
 
 
 def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
-    """Return whether a callable and its arguments need one pickle, as in `submit(model.step,
-    model.weights)`."""
+    """Return whether a callable and its arguments share an object, and so need one pickle.
+
+    An example is `submit(model.step, model.weights)`.
+    """
     if CONSTANTS.issuperset(map(type, arguments)) or is_imported(function):
         return False
     return 0 in aliases_in((function, *arguments)).joined
@@ -60,7 +62,7 @@ def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
 def _pack_item(
     function: Any, call: Callable[..., Future[Any]], pack: Callable[[Sequence[Any]], R], item: Sequence[Any]
 ) -> R | Callable[[], Future[Any]]:
-    """As `BlockMaker.pack`, for a callable that may have an object in common with the item."""
+    """Pack an item as `BlockMaker.pack` does, unless it shares an object with the callable."""
     return partial(call, *item) if _shares_objects(function, item) else pack(item)
 
 
@@ -114,18 +116,18 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         self.is_shared = is_shared
         """Whether the functions of an executor share this client, so that none of them may close it."""
         self._latest_functions = LatestFunctions(self._unnamed)
-        """For `submit` and `map`."""
+        """The functions that `submit` and `map` have used lately."""
         self._closures = Closures(self)
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
-        """Those that have calls to make."""
+        """The maps that still have calls to make."""
         self._maps_lock = threading.Lock()
         self.group: OwnGroup | None = None
         """The group that `ray_sched.start` has started for this client."""
 
     @property
     def connect_again(self) -> Callable[[], Client] | None:
-        """Not for users: returns another client that connects as this one has. None if this one is closed."""
+        """Not for users: a function that opens another client like this one; None if this one is closed."""
         return None if self.is_closed else self._another
 
     def _another(self) -> Client:
@@ -218,8 +220,8 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
     ) -> Iterator[Any]:
         """Call a function for each item on the executors, and return an iterator over the results, in order.
 
-        The calls start at once, and get the values that the program has now. Only an iterator with more than
-        10,000 items, or 256 MB, is read further when you take results. So it may be endless.
+        The calls start at once, and get the values that the program has now. From an iterator, at most 10,000
+        items or 256 MB are read ahead of the results that you have taken. So it may be endless.
 
         Args:
             fn: Any function.
@@ -472,7 +474,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         return computing.compute(self, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Close the client when all its calls are done, as every `concurrent.futures.Executor`.
+        """Close the client when all its calls are done, as any `concurrent.futures.Executor` does.
 
         From now on, `submit` and `map` raise `RuntimeError`.
 

@@ -27,7 +27,7 @@ from ray_sched.wire.versions import PYTHON, Versions
 
 CONNECT_S: Final = 5.0
 REACH_S: Final = 0.2
-"""How long the group may take to connect to this client, besides the time that the network takes."""
+"""How long the group may take to connect to this client, on top of the network's delay."""
 
 
 def connect(
@@ -141,8 +141,7 @@ def _split(host: str) -> tuple[str, int]:
 
 
 def _greet(connection: Connection, timeout_s: float) -> tuple[str, str | None]:
-    """Return the address of the key-value store, and what the group says about itself: None if it is not
-    ours."""
+    """Return the address of the store, and the group's description (None for an original scheduler)."""
     # An original scheduler accepts any string here, and replies with one part. Ours adds a second part to the
     # reply to this string. Only then may later requests ask for reasons: they would crash an original one.
     kvs_address, *about = connection.request(

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 MOST_NAMES: Final = 3
-"""Calls that the name of their function shows."""
+"""A generated function's name lists at most this many of its calls."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -80,7 +80,7 @@ class _Registration:
 
     @property
     def fingerprint(self) -> str:
-        """The hash of what the registered DAG does; "" if its name says enough."""
+        """The hash of what the registered DAG does; "" if the DAG has a public name."""
         return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
 
     def register(self) -> None:
@@ -166,7 +166,7 @@ class _Registration:
         return name
 
     def __getstate__(self) -> dict[str, Any]:
-        """Functions on executors can call the DAG, but not register it."""
+        """Pickle the DAG so that functions on executors can call it, but not register it."""
         self.register()
         return {**vars(self), "function": None, "_lock": None, "_snapshot": None}
 
@@ -184,7 +184,7 @@ class RemoteDag(Generic[P, R]):
         cls, client: Session, function: Callable[P, R], name: str | None, num_replicas: int
     ) -> RemoteDag[P, R]:
         """Make a DAG of a function. It is registered now if it has a name, else before its first call."""
-        if isinstance(function, RemoteDag):  # which gets a name now
+        if isinstance(function, RemoteDag):  # an existing DAG gets a name
             function = function._registration.function
         registration = _Registration(client, function, name, num_replicas)
         if name is not None:
@@ -199,12 +199,14 @@ class RemoteDag(Generic[P, R]):
 
     @property
     def title(self) -> str:
-        """Its name without a hash. Reading it registers nothing."""
+        """The DAG's name without a hash. Reading it registers nothing."""
         return self._registration.title
 
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
-        """As `RemoteFunction.options`. The time limit is for all functions that one executor runs in
-        a row."""
+        """Return the same DAG with other options for its calls, as `RemoteFunction.options` does.
+
+        The time limit applies to all functions that one executor runs in a row.
+        """
         return RemoteDag(self._client, self._registration, self._options.of_dag(changes))
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
@@ -222,7 +224,7 @@ class RemoteDag(Generic[P, R]):
         return self._call(values, self._options)
 
     def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
-        """As `RemoteFunction.enqueue`."""
+        """Make a job that calls the DAG, as `RemoteFunction.enqueue` does."""
         if tracing.current() is not None:
             raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
         self._client.warn_unless_durable(stacklevel=3)
@@ -239,7 +241,7 @@ class RemoteDag(Generic[P, R]):
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]
     ) -> tuple[pb.CallHeader, bytes]:
-        """As `RemoteFunction.for_schedule`."""
+        """Return the header and the arguments of a schedule's jobs: see `RemoteFunction.for_schedule`."""
         values, name, needs = self._values(args, keywords), self.name, ArgumentDependencies()
         self._check_lasts(math.inf)
         call = build_dag_call(name, self._arguments(values), needs, None, cb.DagCall(), False)

@@ -64,9 +64,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 VERSIONS: Final = "ray_sched/versions/"
-"""The beginning of the keys of versions: by a function's name, and by the hash of a program's sources."""
+"""Prefix of the store keys of versions. A function's name or the hash of a program's sources follows."""
 CHECK_S: Final = 60.0
-"""A version from further in the future than this does not count: its machine's clock was wrong."""
+"""How often versions are read. A version further in the future is ignored: its clock was wrong."""
 
 
 @functools.cache
@@ -82,18 +82,20 @@ def _start_of(pid: int) -> float:
 
 
 _BEGAN_AT: Final = _start_of(os.getpid())
-"""Executors use this as their program's time of import. It is not later than that of any function, so they
-do not register one again with their own variables."""
+"""When this program started. Executors use it as the program's time of import.
+
+No function was imported earlier, so executors never register one again with their own variables.
+"""
 _names: set[str | None] = set()
 """The names that this program has declared."""
 
 
 class _Settings(FunctionOptions, Changes, total=False):
-    """What `function` takes."""
+    """The options that `function` takes."""
 
 
 class _BatchSettings(BatchOptions, Changes, total=False):
-    """The same with `batch_size`."""
+    """The options that `function` takes together with `batch_size`."""
 
 
 _OF_CODE: Final = ("batch_size", "batch_wait_s", "setup", "replicas")
@@ -194,7 +196,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
 
 @functools.cache
 def _declared_handler(handler: Callable[..., Any]) -> RemoteFunction[..., Any]:
-    """Functions may share a handler. A second declaration would count as a reload of its module."""
+    """Declare a handler only once: a second declaration would count as a reload of its module."""
     return function(handler)
 
 
@@ -230,7 +232,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
 
     @property
     def has_options(self) -> bool:
-        """Whether it has other options than the source file gives it."""
+        """Whether the function has other options than its source file gives it."""
         return super().has_options and self._options.values != self._declaration.options.values
 
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
@@ -294,7 +296,7 @@ class _Bound(NamedTuple):
     """`Renewals.number` when it was made."""
     check_at: float = math.inf
     snapshot: Snapshot | None = None
-    """What this program has registered; None if it uses the code of another one."""
+    """The state of the code that this program has registered; None if another program's code is used."""
 
     def is_current(self) -> bool:
         return (
@@ -386,7 +388,7 @@ class _Declaration:
     def _register(
         self, client: Client, name: str, imported_at: float, snapshot: Snapshot | None
     ) -> Snapshot | None:
-        """Register the function unless the group has the same or later code. For the result see `_Bound`."""
+        """Register the function unless the group has the same or later code. Return `_Bound.snapshot`."""
         code = getattr(inspect.unwrap(self.function), "__code__", None)
         own = _Version(imported_at, _hash(describe_code(code).encode() if code else b""))
         known, is_program = _read(client, name), nesting.home is None
@@ -422,7 +424,7 @@ class _Declaration:
 
 
 def _is_deployed(client: Session, name: str) -> bool:
-    """Return True also if it was deployed while this program ran: its code belongs into the app."""
+    """Return whether a function is deployed, or was at some time while this program ran."""
     if name in declarations.deployed or client.kvs.get_bytes(DEPLOYED + name):
         return True
     return float(client.kvs.get_bytes(REMOVED + name) or 0) >= _BEGAN_AT
@@ -463,7 +465,7 @@ def _hash(content: bytes) -> str:
 # --- the client ---
 
 _clients: dict[str, Client] = {}
-"""By the value of `RAY_SCHED_HOST`. After a fork they connect again by themselves."""
+"""The default clients, by the value of `RAY_SCHED_HOST`. After a fork they reconnect by themselves."""
 _lock = threading.RLock()
 _failure: tuple[float, Exception | None] = 0.0, None
 """When the group last did not answer, and the error."""
@@ -484,7 +486,7 @@ def default_client() -> Client:
 
 
 def _connect(host: str) -> Client:
-    """Connect as the program's latest client has, if there is one for this host: it may have keys."""
+    """Connect like the program's latest client for this host, if there is one: it may have access keys."""
     for other in reversed(open_sessions(host)):
         if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
             # The program may close its client at any time. Only a group from `start` ends with it.
@@ -497,7 +499,7 @@ def _connect(host: str) -> Client:
 
 @contextlib.contextmanager
 def _one_at_a_time() -> Iterator[None]:
-    """Let one thread connect or register. If the group is down, the others do not wait for it in turn."""
+    """Let one thread at a time connect or register. If the group is down, all waiting threads fail."""
     global _failure
     began = time.monotonic()
     with _lock:

@@ -116,7 +116,7 @@ def with_handler(client: Any, options: Options) -> Options:
     handler = options.on_failure
     if handler is None or isinstance(handler, Handler):
         return options
-    if not options.detached and options.key is None:  # a job may join a call with a key
+    if not options.detached and options.key is None:  # a job may join a call with an idempotency key
         return replace(options, on_failure=None)
     if isinstance(handler, str):
         client.check_function(handler, None)
@@ -198,19 +198,19 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def title(self) -> str:
-        """Its name without a hash. Reading it registers nothing."""
+        """The function's name without a hash. Reading it registers nothing."""
         if isinstance(self._name, str):
             return title(self._name)
         return self._name._public_name or qualified_name(self.function)
 
     @property
     def has_options(self) -> bool:
-        """Whether it has other options than `executor`."""
+        """Whether the function has other options than `executor`."""
         return replace(self._options.values, executor=None) != DEFAULTS
 
     @property
     def call_options(self) -> Options:
-        """Not for users."""
+        """Not for users: the options of this function's calls."""
         return self._options
 
     @property
@@ -219,7 +219,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self._options.executor
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Future[R]]:
-        """Make it a method if it is defined in a class. The object is sent as the first argument."""
+        """Bind the function to an object, as a method. The object is sent as the first argument."""
         call: Callable[..., Future[R]] = self
         return call if instance is None else partial(call, instance)
 
@@ -245,7 +245,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return other
 
     def of_client(self, client: Session | None = None) -> RemoteFunction[P, R]:
-        """Return the function with a client. Only one from `ray_sched.function` has none of its own."""
+        """Return the function bound to a client. Only functions from `ray_sched.function` lack one."""
         return self
 
     def is_deployed(self, client: Session) -> bool:
@@ -330,7 +330,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self.name
 
     def _for_call(self, options: Options) -> Options:
-        """Add the handler, and what a key needs to tell this registered function from others."""
+        """Return the options with the registered handler, and with the fingerprint for an idempotency key."""
         if options.on_failure is not None:
             options = with_handler(self._client, options)
         if options.key is None or not isinstance(self._name, Registration):
@@ -338,7 +338,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return replace(options, fingerprint=self._name.fingerprint)
 
     def _registered(self) -> str:
-        """Return the name, when the group is known to have the function."""
+        """Make sure that the group has the function, and return its name."""
         name = self.name
         self._client.check_function(name, self._register)
         return name
@@ -388,7 +388,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         try:
             name, body = (self._name, self._body) if isinstance(self._name, str) else self._name.for_call()
         except RaySchedError as error:
-            if isinstance(error, ValueError) or items:  # a mistake of the caller, or it gets no future
+            if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
             return client.failed(qualified_name(self.function), error)
         return client.calls.call_function(
@@ -408,7 +408,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     def fixed(self, is_brief: bool) -> RemoteFunction[P, R]:
         """Return the function as it is now, whatever the program changes later. For `Client.map`.
 
-        With `is_brief`, it gets so few calls that it can travel in them. Raises as `name` does.
+        With `is_brief`, the function gets so few calls that it is sent inside them. Raises as `name` does.
         """
         if (remote := self.of_client()) is not self:
             return remote.fixed(is_brief)
@@ -433,7 +433,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         )
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
-        """For a `fixed` function: see `Calls.block_maker`. Not for users."""
+        """Not for users: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
         return self._client.calls.block_maker(
             self.name,
             chunk_size,

@@ -44,7 +44,7 @@ _ENDED: Final = (FINISHED, CANCELLED, CANCELLED_AND_NOTIFIED)
 
 
 class _Condition(_thread.RLock):  # type: ignore[misc]
-    """What a future needs of `threading.Condition`. That takes 1 KB, and few futures are ever waited for."""
+    """A small `threading.Condition`. The real one takes 1 KB, and few futures are ever waited for."""
 
     __slots__ = ("waiting",)
     waiting: threading.Condition | None
@@ -70,7 +70,7 @@ class _RoomEvent(threading.Event):
 
 
 class _Waiters(list[Any]):
-    """Those of `concurrent.futures.wait` and `as_completed`. They are added while no future can end."""
+    """The waiters of `concurrent.futures.wait` and `as_completed`. No future can end while one is added."""
 
     check: Callable[[], None] | None = None
 
@@ -83,7 +83,7 @@ class _Waiters(list[Any]):
 
 
 class LargeResult:
-    """Stands for a result that is where it was made. `read` returns it, or an error value."""
+    """A handle for a result that is still on its machine. `read` returns the result, or an error value."""
 
     def __init__(self, read: Callable[[], Content | bytes], on_taken: Callable[[], None]) -> None:
         self.read = read
@@ -121,11 +121,11 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     locks: frozenset[str] = frozenset()
     """Not for users: the locks that the call needs, and that its caller has."""
     stays_open: Callable[[str], bool]
-    """With `locks`: returns whether the call with an id does not end soon."""
+    """Set with `locks`. Returns True if the call with a given id will not end soon."""
     keyed: Any = None
-    """Not for users: its `OpenCall` if that has a key, until the arguments are compared."""
+    """Not for users: the `OpenCall` of a call with an idempotency key, until its arguments are compared."""
     source_id = ""
-    """Not for users: the id or key of the call whose result it has, if that was found or shared."""
+    """Not for users: the id or idempotency key of the found or joined call whose result this future has."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -154,13 +154,13 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         self._is_running = is_running
         self._progress_of = progress_of
         self.host = host
-        """Not for users."""
+        """Not for users: the host of the call's group."""
         self.what = what
         self.number = next(self.numbers)
         self.id = id
         """The call's id."""
         self.key = key
-        """The key at which the result is stored; None if it is sent to this client."""
+        """The store key at which the result is stored; None if it is sent to this client."""
         self._outcome: tuple[Any, BaseException | None] | None = None
         """The result as an object, or the function's error."""
 
@@ -181,8 +181,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         super().add_done_callback(fn)
 
     def _invoke_callbacks(self) -> None:
-        """Drop them afterwards. Many refer to this future, and a large result would stay until the next
-        collection of cycles."""
+        """Run the callbacks, and then drop them.
+
+        Many refer to this future, so a large result would stay until the next collection of cycles.
+        """
         try:
             super()._invoke_callbacks()  # type: ignore[misc]
         finally:
@@ -262,22 +264,22 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     @property
     def large(self) -> LargeResult | None:
-        """Not for users."""
+        """Not for users: the handle of the result, if that is large."""
         return self._result if type(self._result) is LargeResult else None
 
     @property
     def is_in_store(self) -> bool:
-        """Not for users: True if the scheduler has only named the key of the result."""
+        """Not for users: True if the scheduler has only named the store key of the result."""
         return callable(self._result) and self.large is None
 
     @property
     def at_hand(self) -> bytes | None:
-        """Not for users: `raw`, if that has come in a message."""
+        """Not for users: the serialized result, if it has come in a message."""
         return self._result if type(self._result) is bytes else None
 
     @property
     def has_callbacks(self) -> bool:
-        """Not for users."""
+        """Not for users: whether the future has callbacks."""
         return bool(self._done_callbacks)
 
     def done(self, timeout_s: float = 0.0) -> bool:
@@ -289,8 +291,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return self.has_ended()
 
     def running(self) -> bool:
-        """Return whether an executor has the call, so that `cancel` needs `force`. This asks the
-        scheduler."""
+        """Ask the scheduler whether an executor has the call. If so, `cancel` needs `force`."""
         return not self.has_ended() and self._is_running(self)
 
     def progress(self) -> Progress | None:
@@ -317,7 +318,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return self.cancelled()
 
     def reference(self) -> CloudburstReference:
-        """Return a reference to the result's key, for use inside lists and other arguments.
+        """Return a reference to the result's store key, for use inside lists and other arguments.
 
         Raises:
             BadMessageError: The call has no key.
@@ -340,8 +341,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return received if isinstance(received, bytes) else payload_of(received)
 
     def _read_again(self, large: LargeResult) -> Content | bytes:
-        """Prefer the result as it was made: the program may have changed its object. But a closed client
-        has let go of what was read."""
+        """Read a large result as it was made, because the program may have changed its object.
+
+        A closed client has released what was read. Then the object is pickled instead.
+        """
         if self._outcome is None or self._outcome[1] is not None:
             return large.read()
         with contextlib.suppress(RaySchedError):
@@ -362,7 +365,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         return placeholders.result_of, (name_of(self),)
 
     def __dask_tokenize__(self) -> tuple[str, str, int]:
-        """Dask names a task after its arguments."""
+        """Return a token for Dask, which names a task after its arguments."""
         return self.host, self.id, self.number
 
     def __repr__(self) -> str:

@@ -19,7 +19,7 @@ ALL_JOBS: Final = 100
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """joblib sizes the batches by their run time, as it does for its own processes."""
+    """A joblib backend. joblib sizes the batches by their run time, as it does for its own processes."""
 
     supports_retrieve_callback = True
     supports_sharedmem = False

@@ -36,7 +36,7 @@ M = TypeVar("M", bound=Message)
 
 STATES: Final = ("waiting", "running", "done", "failed", "cancelled")
 IDS_AT_ONCE: Final = 500
-"""In one request. The scheduler answers others in between."""
+"""The most ids in one request. The scheduler answers other requests in between."""
 WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0}
 
 
@@ -45,7 +45,7 @@ class Job:
     """A job, as `Client.jobs` lists it. Its times are in UTC, and None until they are known."""
 
     id: str
-    """For `Client.retry`, `Client.future` and `Client.cancel`."""
+    """The job's id, for `Client.retry`, `Client.future` and `Client.cancel`."""
     function: str
     """The name of its function or DAG."""
     state: str
@@ -65,7 +65,7 @@ class Job:
     traceback: str | None
     """The traceback of that error."""
     key: str | None
-    """Its option `key`."""
+    """Its idempotency key, the option `key`."""
     schedule: str | None
     """The name of the schedule that has made it."""
     progress: Progress | None = None
@@ -81,7 +81,7 @@ class Schedule:
     """A schedule, as `Client.schedules` lists it. Its times are in UTC."""
 
     name: str
-    """For `Client.unschedule`."""
+    """The schedule's name, for `Client.unschedule`."""
     function: str
     """The name of its function or DAG."""
     cron: str
@@ -93,22 +93,25 @@ class Schedule:
     last_at: datetime | None
     """The time for which it made its latest job."""
     last_job: str | None
-    """The id of that job."""
+    """The id of its latest job."""
     skipped: int
     """How many times were skipped, because the job before them had not ended."""
     skipped_at: datetime | None
-    """The latest of them."""
+    """The latest time that was skipped."""
 
 
 class JobRequests:
-    """Asks the scheduler. The methods raise TimedOutError, NotRunningError and RefusedError."""
+    """Requests about jobs to the scheduler.
+
+    The methods raise TimedOutError, NotRunningError, RefusedError.
+    """
 
     def __init__(self, connection: Connection, timeout_s: float) -> None:
         self._connection = connection
         self._timeout_s = timeout_s
 
     def page(self, wanted: pb.ListJobs) -> pb.JobPage:
-        """Raises BadMessageError for a state that does not exist."""
+        """Return one page of jobs. Raises BadMessageError for a state that does not exist."""
         if wanted.state and wanted.state not in STATES:
             raise BadMessageError(f"there is no state {wanted.state[:100]!r}: use {', '.join(STATES)}")
         return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
@@ -129,14 +132,14 @@ class JobRequests:
     def cancel_all(self, ids: Sequence[str], is_forced: bool) -> list[pb.Job]:
         """Cancel jobs, and return what has become of them.
 
-        The last one comes first. Otherwise later jobs would take the executors of earlier ones.
+        The last job is cancelled first. Otherwise later jobs would take the executors of earlier ones.
         """
         for some in _parts(ids[::-1]):
             self.cancel(some, is_forced=is_forced)
         return [job for some in _parts(ids) for job in self.listed(pb.ListJobs(ids=some))]
 
     def retry_all(self, ids: Sequence[str]) -> list[str]:
-        """Run failed jobs again, and return those that nobody else has meanwhile."""
+        """Run failed jobs again, and return the ids of those that this request has restarted."""
         retried: list[str] = []
         for some in _parts(ids):
             retried += self._ask(message_types.RETRY, pb.Retry(ids=some), pb.Retried, "retry jobs").ids
@@ -175,7 +178,7 @@ class JobRequests:
 
 
 class Jobs(StoredValues):
-    """Base class of `Client`."""
+    """The base class of `Client` with the methods for jobs, schedules and limits."""
 
     _remote: Callable[[Any], Any]
 
@@ -198,7 +201,7 @@ class Jobs(StoredValues):
         return [*self.iter_jobs(**filters)]
 
     def iter_jobs(self, **filters: Unpack[JobFilters]) -> Iterator[Job]:
-        """As `jobs`, but read them as they are needed. Use it if there may be millions."""
+        """Yield the jobs that `jobs` returns, reading them as needed. Use it if there may be millions."""
         selection = Selection(**filters)
         for job in self._job_requests().listed(selection.message()):
             if selection.is_old_enough(job):
@@ -240,8 +243,8 @@ class Jobs(StoredValues):
         return jobs
 
     def cancel_open(self, name: str) -> bool:
-        """As `cancel` with an id, but raise RefusedError if nothing waits or runs. Not for users."""
-        if not self.peer.has(Feature.JOBS):  # such a scheduler does not tell
+        """Not for users: cancel a call by its name. Raises RefusedError if nothing waits or runs."""
+        if not self.peer.has(Feature.JOBS):  # such a scheduler does not report it
             return self.calls.cancel(check_name("a call", name), True, self._timeout_s)
         reply = self._job_requests().cancel([check_name("a call", name)], is_forced=True)
         if reply.response_id == message_types.NONE_OPEN:
@@ -360,7 +363,7 @@ def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
-    """Raises BadMessageError."""
+    """Return the message that sets a limit. Raises BadMessageError."""
     if concurrency is None and rate is None:
         raise BadMessageError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
     if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):
@@ -398,7 +401,7 @@ def job_in(job: pb.Job) -> Job:
 
 
 def unpickle_job(message: bytes) -> Job:
-    """Stored jobs refer to this function by its name: see `core/jobs/failure_jobs.py`."""
+    """Return the `Job` in a message. Stored jobs use this function's name: see `failure_jobs.py`."""
     return job_in(parse(pb.Job, message))
 
 

@@ -38,19 +38,19 @@ from ray_sched.wire.blocks import MAX_ITEMS
 T = TypeVar("T")
 
 MOST_AHEAD: Final = 10_000
-"""Items of an iterator whose results the program has not taken; and calls in flight for constant items."""
+"""How many items of an iterator are read ahead, and how many calls for constant items are in flight."""
 MOST_AHEAD_BYTES: Final = 1 << 28
-"""The same for the arguments from an iterator..."""
+"""How many bytes of arguments are read ahead from an iterator."""
 LEAST_AHEAD: Final = 16
-"""...which holds from this number of items on."""
+"""This many items are read ahead even if they exceed `MOST_AHEAD_BYTES`."""
 MOST_UNREAD: Final = 100_000
-"""Results for constant items that wait for the program, once it has begun to take them."""
+"""How many results for constant items may wait for the program, once it has begun to take them."""
 LEAST_BLOCKS: Final = 10
-"""The items that are read ahead form at least so many blocks, so that some run while others are read..."""
+"""The items that are read ahead form at least this many blocks, so some run while others are read."""
 LEAST_CHUNKS: Final = 100
-"""...and at least so many if the program has chosen their size, because each goes to one executor."""
+"""With a `chunksize`, at least this many blocks are read ahead, because each goes to one executor."""
 LEAST_ROUND: Final = 200
-"""The calls of so many constant items, or more, are made together."""
+"""The calls for at least about this many constant items are made together."""
 COUNT_S: Final = 1.0
 """From this age on, the web page shows how far a map is."""
 COUNTED_PER_S: Final = 100_000
@@ -104,10 +104,10 @@ class Mapping:
         """How many calls had ended at the last count; None before the first one."""
         self._total = _length_of(iterables)
         self._context = contextvars.copy_context()
-        """The caller's. It has the calls' depth and span."""
+        """The caller's context, which has the calls' depth and span."""
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        """For reading items."""
+        """Held while items are read."""
         self._has_ended = threading.Event()
         self._rounds_due = 0
         self._is_read = self._is_dropped = self._is_sending = False
@@ -120,7 +120,7 @@ class Mapping:
         block_size = min(chunk_size or max(1, self._ahead // LEAST_BLOCKS), MAX_ITEMS)
         self._made = MapParts(function, blocks, block_size, self._returns_errors, self._end)
         self._round = block_size * max(1, LEAST_ROUND // block_size)
-        """Constant items whose calls are made together. When the last one ends, the next round follows."""
+        """How many constant items form a round. When its last call ends, the next round follows."""
         constants = _constant(iterables) if is_fixed and ahead is None else None
         self._is_constant = constants is not None
         self._items: Iterator[Item] = zip(*(constants or iterables), strict=False)
@@ -135,8 +135,7 @@ class Mapping:
             self._read_ahead()
 
     def results(self) -> Iterator[Any]:
-        """Return the results in order. If the program stops reading them, the remaining calls are
-        cancelled."""
+        """Return the results in order. If the program stops reading, the remaining calls are cancelled."""
         results = self._results()
         if not self.is_sent:
             weakref.finalize(results, setattr, self, "_is_dropped", True).atexit = False
@@ -164,7 +163,10 @@ class Mapping:
                     self._made.clear()
 
     def on_exit(self) -> None:
-        """As `send_all`, unless the program has left an iterator that may be endless."""
+        """Make the remaining calls at exit.
+
+        A partly read iterator may be endless, so it only gets a warning.
+        """
         if self.is_sent:
             return
         reason = "the program has taken only some results: take all, or close() them"
@@ -295,7 +297,7 @@ class Mapping:
                 self._is_sending = False
 
     def _send_round(self) -> Future[Any] | None:
-        """Return the last future of the round; None if no round follows."""
+        """Make the calls of one round. Return the last future; None if no round follows."""
         if self.is_sent:
             return None
         if self._is_dropped:
@@ -314,7 +316,7 @@ class Mapping:
 
 
 def _constant(iterables: Sequence[Iterable[Any]]) -> list[Iterable[Any]] | None:
-    """Return copies of the iterables that cannot change; None if there are none for some."""
+    """Return immutable copies of the iterables; None if one of them may change."""
     for each in iterables:
         if type(each) is not range and not (
             type(each) in (list, tuple) and CONSTANTS.issuperset(map(type, each))

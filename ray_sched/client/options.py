@@ -22,7 +22,7 @@ from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 T = TypeVar("T")
 
 OF_FUNCTIONS: Final = "ray_sched/options/"
-"""With a name: the key of the `CallOptions` that `@ray_sched.function` has given that function."""
+"""Prefix of the store key for the `CallOptions` that `@ray_sched.function` has given a function."""
 
 _SECONDS: Final = Number(0, 1e9, "give seconds, from 0 to a billion")
 
@@ -54,7 +54,7 @@ def _option(default: T, values: Values, wire_name: str, places: Where, meaning: 
 
 
 class Changes(TypedDict, total=False):
-    """What `function.options` takes. Type checkers cannot derive that; a test compares it to `Options`."""
+    """The options that `function.options` takes, for type checkers. A test compares them to `Options`."""
 
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
@@ -135,7 +135,7 @@ class Options:
         "must be the same, and [so must the function](#keys). A cancelled call frees its key.",
     )
     fingerprint: str = ""
-    """With `key`: what the function does (see `uploads/fingerprints.py`). Not for users."""
+    """Not for users: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""
     key_ttl_s: float | None = _option(
         None,
         _SECONDS,
@@ -203,7 +203,7 @@ class Options:
     declared: tuple[str, ...] = ()
     """The options that come from a decorator, so that a release may replace them. Not for users."""
     cleared: tuple[str, ...] = ()
-    """Those for which the caller has chosen the default, instead of a release's value. Not for users."""
+    """Not for users: the options that the caller has reset to their defaults, overriding a release."""
 
     def __post_init__(self) -> None:
         for name, option in DECLARED.items():
@@ -267,7 +267,7 @@ class Options:
         )
 
     def of_dag(self, changes: Changes) -> Options:
-        """As `changed`, for the call of a DAG. Raises InvalidDagError."""
+        """Return the `changed` options for the call of a DAG. Raises InvalidDagError."""
         if "executor" in changes:
             raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
         return self.changed(changes) if changes else self
@@ -289,7 +289,8 @@ class Options:
             option = DECLARED[name]
             given[option.wire_name] = option.values.to_wire(getattr(self, name))
         message = pb.CallOptions(**given)
-        if self.retries and not message.retry_on:  # no names would mean more than each `Exception`
+        # an empty list would also retry errors that are no `Exception`
+        if self.retries and not message.retry_on:
             message.retry_on.extend(Errors().to_wire(self.retry_on))
         return message
 

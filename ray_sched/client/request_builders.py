@@ -165,7 +165,7 @@ def build_dag_call(
     following: cb.DagCall,
     shares: bool,
 ) -> cb.DagCall:
-    """As `build_arguments`, for a DAG and its continuations. These get the fields of `following`."""
+    """Return the arguments of a DAG and its continuations, which get the fields of `following`."""
     call = first = cb.DagCall()
     while True:
         if not isinstance(args, Mapping):

@@ -1,4 +1,4 @@
-"""What the functions, DAGs and shared state of a client need of it."""
+"""`Session`, the part of a client that its functions, DAGs and shared state use."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ _Names = list[str]  # inside the class, `list` is a method
 
 
 _sessions: weakref.WeakKeyDictionary[Session, None] = weakref.WeakKeyDictionary()
-"""In the order in which they were made."""
+"""The sessions of this process, in the order in which they were made."""
 _inherited: list[Any] = []
 """What a forked process has of its parent's connections. It must neither use nor free them."""
 
@@ -102,7 +102,7 @@ class Session:
         self._found_at: dict[str, float] = {}
         """When the group last had each function, for `enqueue`."""
         self._registered_at: dict[tuple[int, str], float] = {}
-        """For functions that expire, by the number of the renewal and the name."""
+        """When each function that expires was registered, by the number of the renewal and the name."""
         self._host = contact.connection.host
         self.is_connected = True
         """False in a forked process, until it uses the session."""
@@ -121,7 +121,7 @@ class Session:
         self._renewals = self.calls.renewals
 
     def _before_exit(self) -> None:
-        """Is called at a normal end of the program, and may still make calls."""
+        """Run at a normal end of the program. Subclasses may still make calls here."""
 
     def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
         """Call a Python function for the client's own needs, also while it shuts down."""
@@ -162,7 +162,7 @@ class Session:
         return sorted(parse(shared_pb2.StringSet, raw).keys)
 
     def register_message(self, message: cb.Function, timeout_s: float | None = None) -> None:
-        """Register a function, unless its content is in its name, and it was registered a short time ago.
+        """Register a function. One whose name identifies its content is skipped if it was registered lately.
 
         Large functions go straight to the key-value store, in parts, so that nobody waits behind them.
         """
@@ -222,7 +222,7 @@ class Session:
         self.calls.needs.add(FUNCTIONS + known[1])
 
     def _keys_in_use(self) -> Iterable[str]:
-        """Return the keys of this client in the store that expire."""
+        """Return the store keys of this client's values that expire."""
         since = time.monotonic() - EXPIRES_S
         return {FUNCTIONS + name for (_, name), at in self._registered_at.copy().items() if at > since}
 
@@ -333,7 +333,7 @@ class Session:
     def check_function(self, name: str, register: Callable[[], object] | None) -> None:
         """Register a function again if the group was started anew without it.
 
-        Other calls find that out from their results, but nobody may ever read that of a job. Raises
+        Other calls find that out from their results, but a job's result may never be read. Raises
         FunctionNotFoundError, NotRunningError.
         """
         now = time.monotonic()

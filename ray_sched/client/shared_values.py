@@ -62,7 +62,7 @@ def _value_of(key: str) -> Any:
 
 
 class SharedValues:
-    """Those of one client. `unfinished` returns the futures of its calls."""
+    """The shared values of one client. `unfinished` returns the futures of its calls."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class SharedValues:
         self._unfinished = unfinished
         self._numbers = itertools.count()
         self._since: dict[str, int] = {}
-        """By key: calls with this `Future.number` or a lower one were made before the value existed."""
+        """By store key: calls with this `Future.number` or a lower one were made before the value existed."""
         self._pid = os.getpid()
         _of_clients[id(self)] = self
 
@@ -99,7 +99,7 @@ class SharedValues:
         return shared
 
     def keys(self) -> list[str]:
-        """Return the keys of the values that this process can send. A fork has those of its parent, too."""
+        """Return the store keys of the values that this process can send, including its parent's."""
         return [key for each in _all() for key in [*each._since]]
 
     def close(self) -> None:
@@ -138,5 +138,5 @@ def _in_process() -> list[SharedValues]:
 
 
 def _last_job() -> int:
-    """As `JobNeeds.last_job`, for all clients."""
+    """Return the highest `JobNeeds.last_job` of all clients in this process."""
     return max((each._needs.last_job for each in _in_process()), default=-1)

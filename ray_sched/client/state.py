@@ -1,12 +1,12 @@
 """Counters, sets and dictionaries in the key-value store. Concurrent updates are merged, so none is lost.
 
 A counter is a vector clock. Each writer has its own entries, which only grow, and the store keeps the highest
-value of each. A set is a set lattice. A dictionary is a set of its keys, and one key of the store for each
-value, where the last write wins.
+value of each. A set is a set lattice. A dictionary is a set of its keys, and one store key for each value,
+where the last write wins.
 
 A writer must notice that a counter was deleted, or it would write its earlier sums again. So a counter has a
-second key with a random generation, which is deleted with it. A writer that finds another generation there
-continues with new entries.
+second store key with a random generation, which is deleted with it. A writer that finds another generation
+there continues with new entries.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ DIGIT_BITS: Final = 16
 """The entries of a clock have 32 bits. So a number is added in digits of 16 bits, each to its own entry."""
 HIGHEST: Final = 2**32 - 1
 HINT: Final = dumps("a counter: read it with client.counter(key).value")
-"""The value at a counter's key, beside the clock."""
+"""The value at a counter's store key, beside the clock."""
 GENERATION: Final = "/~generation"
-"""The suffix of a counter's second key."""
+"""The suffix of a counter's second store key."""
 
 
 class _Writer:
@@ -70,7 +70,7 @@ class State:
         self._client = client
         self._lock = threading.Lock()
         self._writers: dict[str, _Writer] = {}
-        """By counter."""
+        """This process's writer for each counter."""
 
     @property
     def kvs(self) -> KvsClient:
@@ -105,7 +105,7 @@ class State:
         return total
 
     def delete(self, key: str) -> bool:
-        """Delete a value, counter, set or dictionary, with all its keys. Return whether it existed."""
+        """Delete a value, counter, set or dictionary, with all its store keys. Return whether it existed."""
         held = self.kvs.get(key)
         if isinstance(held, SingleCausal):
             self.kvs.remove(key + GENERATION)
@@ -193,7 +193,7 @@ class SharedDict(MutableMapping[Any, Any]):
         self.key = check_name("a dict", key)
 
     def _keys_of(self, entry: Any, *, with_equal_numbers: bool = False) -> list[str]:
-        """Return the keys of the store that may hold an entry. The first is written, and has priority.
+        """Return the store keys that may hold an entry. The first one is written, and has priority.
 
         Version 0.2 wrote the others: it used the `repr` of the entry as it was given.
         """
@@ -206,7 +206,7 @@ class SharedDict(MutableMapping[Any, Any]):
         return [*dict.fromkeys(f"{self.key}/{form!r}" for form in forms)]
 
     def _stored(self, entry: Any) -> dict[str, Lattice]:
-        """Return the lattices of an entry, by key. Raises KeyError if there are none."""
+        """Return the lattices of an entry, by store key. Raises KeyError if there are none."""
         keys = self._keys_of(entry, with_equal_numbers=True)
         found = self._state.kvs.get_many(keys)
         stored = {key: lattice for key in keys if (lattice := found[key]) is not None}
@@ -215,8 +215,7 @@ class SharedDict(MutableMapping[Any, Any]):
         return stored
 
     def _all_stored(self) -> list[tuple[Any, str, LWW]]:
-        """Return each entry with its key and its lattice. Of equal entries, the one with priority is
-        first."""
+        """Return each entry with its store key and lattice. Among equal entries, the valid one is first."""
         held = _of_type(self.key, self._state.kvs.get(self.key), SetLattice, "dict")
         entries = [] if held is None else map(loads, sorted(held.values))
         places = [(rank, key, entry) for entry in entries for rank, key in enumerate(self._keys_of(entry))]

@@ -62,9 +62,9 @@ class StoredValues(Session):
         return cast(T, self._shared.add(_pickled(value, "the shared value")))
 
     def get(self, key: str) -> Any:
-        """Return the value of a key in the key-value store. The value of a set is a list.
+        """Return the value at a store key. The value of a set is a list.
 
-        With the id or `key` of a call, return its result, or raise its error (see `future`).
+        With the id or idempotency key of a call, return its result, or raise its error (see `future`).
 
         Raises:
             KeyMissingError: The key does not exist, or the call has no result yet.
@@ -81,7 +81,7 @@ class StoredValues(Session):
         return future.result()
 
     def put(self, key: str, value: Any) -> None:
-        """Store a value at a key. The last write wins.
+        """Store a value at a store key. The last write wins.
 
         Raises:
             BadMessageError: The value cannot be pickled.

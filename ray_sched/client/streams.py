@@ -40,7 +40,7 @@ class Items:
         self._wake: Callable[[], object] = lambda: None
 
     def begin(self, future: Future[Any], abandon: Callable[[], None], flush: Callable[[], None]) -> None:
-        """`abandon` ends the future, and `flush` sends the call if it waits for others."""
+        """Attach the call's future. `abandon` ends it, and `flush` sends the call if that is still queued."""
         self._abandon, self._flush = abandon, flush
         self.future = future
         future.add_done_callback(lambda _: self._wake())
@@ -67,7 +67,7 @@ class Items:
         return self._pop()
 
     async def take_async(self) -> bytes | None:
-        """As `take`."""
+        """Wait for the next item, as `take` does, without blocking the event loop."""
         loop = asyncio.get_running_loop()
         changed: asyncio.Future[None] = loop.create_future()
         self.future.check_wait()
@@ -100,7 +100,7 @@ class Items:
             self._request(pb.Cancellation(ids=[self.future.id], scope=pb.Cancellation.STREAM), CANCELLATION)
 
     def _is_ready(self) -> bool:
-        """Raises TimedOutError if the next item is lost."""
+        """Return whether an item or the end has come. Raises TimedOutError if the next item is lost."""
         is_done = self.future.has_ended()
         if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
             self.close()

@@ -29,7 +29,7 @@ class ActorClient:
     """Calls the actor that has a role in a group. Thread-safe."""
 
     def __init__(self, group: str, role: str, *, unanswered: int = 4) -> None:
-        """`unanswered` is the number of notifications that the actor may have to answer at once."""
+        """`unanswered` is how many notifications may wait for the actor's answer at once."""
         self.role = role
         self._group = group
         self._handle: Any = None
@@ -60,15 +60,17 @@ class ActorClient:
             ) from None
 
     def notify(self, method: str, *args: Any) -> bool:
-        """Call a method and ignore its result. Return False, and do nothing, if too many notifications are
-        unanswered."""
+        """Call a method and ignore its result.
+
+        If too many notifications are unanswered, do nothing and return False.
+        """
         if not self._free.acquire(blocking=False):
             return False
         self.ask(method, *args).add_done_callback(self._on_notified)
         return True
 
     def _forget_dead_handle(self, future: Future[Any]) -> None:
-        """The handle stays valid if Ray restarts the actor, but not if a new actor takes its name."""
+        """Drop the handle of a dead actor. It survives a restart by Ray, but not a new actor of that name."""
         if isinstance(future.exception(), ray.exceptions.ActorDiedError):
             self._handle = None
 
@@ -126,8 +128,10 @@ class Worker:
 
 
 class Threads:
-    """Threads for the blocking work of an async actor. Each kind of work has its own, so that slow work
-    delays only its own kind."""
+    """Threads for the blocking work of an async actor.
+
+    Each kind of work has its own threads, so that slow work delays only its own kind.
+    """
 
     def __init__(self, name: str, counts: Mapping[str, int]) -> None:
         self._pools = {

@@ -30,8 +30,11 @@ log = logging.getLogger(__name__)
 SWITCH_INTERVAL_S: Final = 0.0005
 """Time after which a thread has to let another one run."""
 BACKGROUND_ROLES: Final = (names.GOSSIP, names.WEB)
-"""Actors that no call waits for. The StatsReporter's process has the relay, and calls wait for executors that
-the Policy starts."""
+"""Actors that no call waits for, and that get a lower priority.
+
+The StatsReporter is not among them, because its process has the relay. Nor is the Policy, because calls wait
+for the executors that it starts.
+"""
 LOWEST_PRIORITY: Final = 19
 EXECUTOR_KILL_SCORE: Final = 300
 """The kernel treats an executor as if it used this many thousandths of the memory more than it does."""
@@ -41,7 +44,7 @@ FILE_LIMIT_CHECK_S: Final = 5.0
 
 
 def prepare_process(config: Config, role: str) -> None:
-    """As `prepare_hot_process`, and set how its threads take turns, and its priority."""
+    """Do what `prepare_hot_process` does, and set the thread switch interval and the priority."""
     prepare_hot_process(config, role)
     if local_mode.is_on():
         return
@@ -51,8 +54,10 @@ def prepare_process(config: Config, role: str) -> None:
 
 
 def prepare_hot_process(config: Config, role: str) -> None:
-    """Set up logging, the limit of open files, and how the kernel treats this process. Not in Ray's local
-    mode: there the process belongs to the program."""
+    """Set up logging, the limit of open files, and how the kernel treats this process.
+
+    In Ray's local mode this does nothing, because the process belongs to the program.
+    """
     if not local_mode.is_on():
         configure(config, role)
         raise_file_limit()
@@ -63,8 +68,10 @@ def prepare_hot_process(config: Config, role: str) -> None:
 
 
 def set_kill_order(role: str) -> None:
-    """Let the kernel kill a large executor first when memory runs out, and the other actors last. Ray makes
-    it kill any of its workers before all other processes."""
+    """Let the kernel kill a large executor first when memory runs out, and the other actors last.
+
+    By default, Ray has the kernel kill any of its workers before all other processes.
+    """
     with contextlib.suppress(OSError):  # a sandbox may forbid it
         node = int(Path(f"/proc/{os.getppid()}/oom_score_adj").read_text())
         score = node + EXECUTOR_KILL_SCORE * names.is_executor(role)
@@ -72,9 +79,11 @@ def set_kill_order(role: str) -> None:
 
 
 def take_own_share() -> None:
-    """Start a session. Outside of containers, Linux divides the cores among sessions first (sched(7),
-    autogroups). In the session of its node, this process would wait whenever the others have used up their
-    common share."""
+    """Start a session, so that this process gets its own share of the cores.
+
+    Outside of containers, Linux divides the cores among sessions first (sched(7), autogroups). In the session
+    of its node, this process would wait whenever the others have used up their common share.
+    """
     if os.getpriority(os.PRIO_PROCESS, 0) > 0:  # it is meant to yield to the others
         return
     with contextlib.suppress(OSError):

@@ -14,8 +14,11 @@ from ray_sched.core.placement.scaling import Scaling
 from ray_sched.wire.kinds import CPU, GPU
 
 FIRST_RETRY_S: Final = 0.2
-"""Time before an executor that Ray restarts is called again, and before another one takes the place of one
-that did not start. It doubles with each try."""
+"""The first pause before a retry. It doubles with each try.
+
+It applies before an executor that Ray restarts is called again, and before an executor that did not start is
+replaced.
+"""
 
 
 @dataclass
@@ -27,11 +30,11 @@ class KindState:
     """How many executors Ray may place."""
     to_add: str = "add executors"
     error: str = ""
-    """Why the last one could not start."""
+    """Why the latest executor could not start."""
     is_broken: bool = False
-    """Whether its settings were the reason, so that calls need not wait for the next try."""
+    """Whether the kind's settings were the reason, so that calls need not wait for the next try."""
     start_at: float = 0.0
-    """When the next one may start."""
+    """When the next executor may start."""
     pause_s: float = FIRST_RETRY_S
     release: WantedRelease | None = None
 

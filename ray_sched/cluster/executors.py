@@ -3,8 +3,8 @@
 They are ordinary actors that ask Ray for what their kind needs. If there is no room, Ray's
 autoscaler adds a node. A thread of the Policy starts and ends as many as `core.placement.scaling` decides.
 
-It always has a call waiting in each executor, which fails within milliseconds if the executor's process dies.
-Executors are detached actors, so that a restarted Policy finds them by name.
+The thread always has a call waiting in each executor, which fails within milliseconds if the executor's
+process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
 Each release of an app is a further kind, for as long as the Scheduler wants it. After that, its executors
 leave when they have finished their calls.
@@ -53,7 +53,7 @@ MAX_RETRY_S: Final = 5.0
 START_S: Final = 60.0
 """Time that an executor on its group's host has to start before another one is started for it."""
 SLOW_S: Final = 10.0
-"""Time after which an executor counts as one without room."""
+"""An executor that has not started after this time counts as having no room."""
 SCALE_S: Final = 1.0
 """Longest time between two decisions."""
 
@@ -69,15 +69,17 @@ OPTIONS: Final[Mapping[str, Any]] = {
 
 
 def start_actor(cls: str, name: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:
-    """Start an actor of the class `module:Class`; returns its handle. Raises ValueError if the name
-    is taken."""
+    """Start an actor of the class `module:Class`, and return its handle.
+
+    Raises ValueError if the name is taken.
+    """
     remote = _remote(cls, name if local_mode.is_on() else "")
     return remote.options(name=name, **{**OPTIONS, **options}).remote(*args)
 
 
 @cache
 def _remote(cls: str, local_name: str) -> Any:
-    """`local_name`: the actor's name in Ray's local mode."""
+    """Return Ray's actor class for `module:Class`. `local_name` is the actor's name in local mode."""
     module, _, attribute = cls.partition(":")
     actor_class = getattr(importlib.import_module(module), attribute)
     groups = getattr(actor_class, "CONCURRENCY_GROUPS", {})
@@ -96,7 +98,7 @@ class Demand(NamedTuple):
     known: Mapping[Address, str] = MappingProxyType({})
     """All executors that report here, and their kinds."""
     further: frozenset[str] = frozenset()
-    """The kinds that need one more executor than are known, because all of these refuse some work."""
+    """The kinds that need one more executor, because all their known executors refuse some work."""
 
 
 @dataclass
@@ -115,7 +117,7 @@ class _Watched:
     pause_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""
     asked_at: float = -math.inf
-    """When the Ingress was last asked whether it may leave."""
+    """When the Ingress was last asked whether the executor may leave."""
 
     @property
     def phase(self) -> ReleasePhase | None:
@@ -132,9 +134,13 @@ class Executors:
         on_died: Callable[[Address, bool, int], None],
         on_supply: Callable[[Supply], None],
     ) -> None:
-        """`retire` asks the Ingress to send an executor no further calls; it says no if there is work. The
-        thread says when an executor's process has started, and when it has ended: True if Ray starts another
-        one. `on_supply` gets what changes in the number of executors."""
+        """The thread of this object calls the four functions.
+
+        - `retire` asks the Ingress to send an executor no further calls. The answer is False if it has work.
+        - `on_started` is called when an executor's process has started.
+        - `on_died` is called when the process has ended, with True if Ray starts another one.
+        - `on_supply` gets each change in the numbers of executors.
+        """
         executor, hosted = config.executor, config.executors_on_host
         self._config = config
         self._retire = retire
@@ -147,7 +153,7 @@ class Executors:
         """How many executors of all kinds Ray may place."""
         self._supply: Supply | None = None
         self._releases: Mapping[str, WantedRelease] | None = None
-        """None until the Scheduler has named them."""
+        """The releases that need executors; None until the Scheduler has named them."""
         self._release_supply: Mapping[str, ReleaseSupply] | None = None
         self._watched: dict[str, _Watched] = {}
         """All executors of the Ray cluster, by the names of their actors."""
@@ -185,7 +191,7 @@ class Executors:
         return [name.rpartition(":")[2] for name, each in watched.items() if each.is_placed and not each.info]
 
     def stop(self, timeout_s: float) -> None:
-        """Start and watch no executors any more. Those that run go on."""
+        """Stop starting and watching executors. Executors that run go on."""
         self._stopping.set()
         self._calls.put(lambda: None)
         self._thread.join(timeout_s)
@@ -463,8 +469,10 @@ class Executors:
         self._then(self._retire(watched.address), on_retired)
 
     def _then(self, answer: Future[Any], act: Callable[[Future[Any]], None]) -> None:
-        """Call `act` with the finished future in this thread. Ray's thread must not wait, and cannot make
-        calls."""
+        """Call `act` with the finished future in this object's thread.
+
+        Ray's own thread must not wait, and cannot make calls.
+        """
         answer.add_done_callback(lambda done: self._calls.put(lambda: act(done)))
 
     # --- watching ---
@@ -517,7 +525,7 @@ class Executors:
             timer.start()
 
     def _on_failed(self, kind: str, error: str, *, is_broken: bool = False) -> None:
-        """An executor could not start. The next one has to wait."""
+        """Note that an executor could not start, and delay the next one."""
         log.warning("kind=%s did not start: %s", kind, error)
         if (state := self._kinds.get(kind)) is None:
             return

@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 OnReady = Callable[[str, dict[str, Any], float], None]
 """Called for each actor that is ready: its role, the result of `ready()`, seconds since the group's start."""
 LATE: Final = "is_late"
-"""The only fact about an actor that still starts when the time is over, and that calls do not need."""
+"""The fact that is reported for an actor that calls do not need, if it is not ready in time."""
 
 
 _EXECUTORS: Final = "executors"
@@ -99,8 +99,9 @@ class Group:
     ) -> Group:
         """Start a group, and wait until all of its actors are ready. Stops them if that fails.
 
-        `on_usable` is called as soon as calls can run, and `on_interrupt` before a KeyboardInterrupt
-        stops a group that runs calls already.
+        `on_usable` is called as soon as calls can run, and `on_interrupt` before a KeyboardInterrupt stops a
+        group that runs calls already.
+
         Raises AlreadyRunningError, TimedOutError, or the error of an actor that could not start.
         """
         began = time.monotonic()
@@ -178,8 +179,10 @@ class Group:
         return [line for lines in answers.values() if isinstance(lines, list) for line in lines]
 
     def drain(self, timeout_s: float) -> Iterator[int | None]:
-        """Let no further call start. Yield how many still run, None if that is not known, until none does or
-        the time is over. The caller may leave earlier."""
+        """Let no further call start, and yield how many still run; None if that is not known.
+
+        This ends when no call runs or the time is over. The caller may leave earlier.
+        """
         deadline = time.monotonic() + timeout_s
         drain = getattr(self.handles.get(names.INGRESS), "drain", None)  # version 0.2 has none
         answer = None
@@ -199,8 +202,7 @@ class Group:
             time.sleep(_POLL_S)
 
     def stop(self, timeout_s: float) -> None:
-        """Stop all actors, cleanly or by force. Raises TimedOutError if names or ports are not free in
-        time."""
+        """Stop all actors, cleanly or by force. Raises TimedOutError if names or ports are not freed."""
         deadline = time.monotonic() + timeout_s
         for number, stage in enumerate(_STOP_ORDER):
             if stage == _EXECUTORS:
@@ -243,8 +245,11 @@ class Group:
     def _await_others(
         self, roles: Sequence[str], deadline: float, timeout_s: float
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """As `_await_ready`, for actors that calls do not need. On a busy machine, they have to share the
-        cores with calls and with all executors that start, and some have a low priority."""
+        """Wait for the actors that calls do not need, and yield `LATE` for those that are not ready in time.
+
+        On a busy machine, they share the cores with calls and with starting executors, and some have a low
+        priority.
+        """
         answers = {role: self.handles[role].ready.remote() for role in roles if not names.is_executor(role)}
         for role, answer in answers.items():
             if ray.wait([answer], timeout=max(0.0, deadline - time.monotonic()))[0]:
@@ -254,8 +259,7 @@ class Group:
                 yield role, {LATE: True}
 
     def _await_report(self, config: Config, kind: str, deadline: float) -> None:
-        """Wait until the Policy knows an executor of this kind: a call that comes earlier would be
-        refused."""
+        """Wait until the Policy knows an executor of this kind. An earlier call would be refused."""
         host, timeout_s = config.host, config.start_timeout_s
         executors = filter(names.is_executor, self.handles)
         missing = [role for role in executors if config.kind_on_host(names.executor_number(role)) == kind]

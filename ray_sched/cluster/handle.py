@@ -85,7 +85,7 @@ class Upload(NamedTuple):
 
     @staticmethod
     def of(function: Any, name: str) -> Upload:
-        """Raises BadMessageError."""
+        """Return the upload of a function. Raises BadMessageError."""
         options: Options = DEFAULTS
         if isinstance(function, RemoteFunction) and function.is_plain:
             options, code = function.call_options, function.function
@@ -109,7 +109,7 @@ class SchedulerHandle:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """Ray checks the class of a handle, for instance in `ray.kill`."""
+        """Claim to be an `ActorHandle`, because Ray checks the class, for instance in `ray.kill`."""
         kind: type = ray.actor.ActorHandle
         return kind
 

@@ -63,7 +63,7 @@ class PinAnswered(NamedTuple):
     name: str
     """`response_id` of the answer."""
     is_refused: bool = False
-    """Whether the function needs a fresh process."""
+    """Whether the executor has refused the pin, because the function needs a fresh process."""
 
 
 Event = (
@@ -94,7 +94,7 @@ class SupplyOfKind(NamedTuple):
 
 
 Supply = dict[str, SupplyOfKind]
-"""By kind."""
+"""The supply of executors, by kind."""
 
 
 def to_add_of(supply: Supply) -> ToAdd:
@@ -108,7 +108,7 @@ class WantedRelease(NamedTuple):
     """The kind in the settings that says what each of them needs."""
     least: int
     most: int | None
-    """None: as many as that kind may have."""
+    """The most executors; None for as many as that kind may have."""
     timeout_s: float
     """Time that each has to load the release."""
 
@@ -118,9 +118,9 @@ class ReleaseSupply(NamedTuple):
 
     ready: int = 0
     functions: tuple[bytes, ...] = ()
-    """As in `ReleaseLoad`."""
+    """The release's functions, as in `ReleaseLoad`."""
     error: str = ""
-    """Why the latest one did not get ready."""
+    """Why the latest executor did not get ready."""
     lacks_room: bool = False
 
 
@@ -133,7 +133,7 @@ class PinResult(NamedTuple):
     pins: tuple[Pin, ...]
     reason: str = ""
     waits_for_room: bool = False
-    """None is pinned yet, because executors have to start."""
+    """True if nothing is pinned yet, because executors have to start."""
 
 
 class ExecutorInfo(NamedTuple):
@@ -143,4 +143,4 @@ class ExecutorInfo(NamedTuple):
     kind: str
     idle_s: float
     release: ReleaseLoad | None = None
-    """Only of an app's executor."""
+    """The state of the release, if the executor belongs to an app."""

@@ -65,8 +65,7 @@ def roles_by_group() -> dict[str, list[str]]:
 
 
 def executors() -> dict[str, str]:
-    """Return the groups of all executors in the connected Ray cluster by their roles; nothing if none is
-    connected."""
+    """Return the group of each executor in the Ray cluster, by role; nothing without a connection."""
     if not local_mode.is_on() and not ray.is_initialized():  # listing actors would start a cluster
         return {}
     return {role: group for group, roles in roles_by_group().items() for role in roles if is_executor(role)}

@@ -25,8 +25,10 @@ TOKEN: Final = {"RAY_AUTH_MODE": "token"}
 Ray's ports can run code."""
 
 WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
-"""Below `uv run`, Ray would upload the current folder and start each worker through uv. That fails in a
-subfolder of the project, and in a large folder."""
+"""Under `uv run`, Ray would upload the current folder and start each worker through uv.
+
+That fails in a subfolder of the project, and in a large folder.
+"""
 
 HASH_SEED: Final = "PYTHONHASHSEED"
 """Python reads it when a process starts. All processes of a group get the same value."""
@@ -67,7 +69,7 @@ OWN_CLUSTER: Final = {
     # Processes that a function has started end with its executor.
     "RAY_process_group_cleanup_enabled": "1",
 }
-"""For a process that starts a Ray cluster for a group."""
+"""The variables for a process that starts a Ray cluster for a group."""
 
 _OF_OTHER_CLUSTER: Final = (
     "RAY_JOB_CONFIG_JSON_ENV_VAR",
@@ -76,8 +78,10 @@ _OF_OTHER_CLUSTER: Final = (
     "RAY_RAYLET_PID",
     "RAY_REDIS_ADDRESS",
 )
-"""Variables that a job, a task or an actor inherits from its Ray cluster. They would give a new cluster that
-one's packages and storage."""
+"""Variables that a job, a task or an actor inherits from its Ray cluster.
+
+They would give a new cluster the packages and the storage of the old one.
+"""
 _ALL_DEVICES: Final = "RAY_EXPERIMENTAL_NOSET_"
 """The prefix of the variables with which a job sees all GPUs. Each executor would see all of them, too."""
 

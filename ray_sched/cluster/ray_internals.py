@@ -126,8 +126,11 @@ def draining_nodes() -> set[str]:
 
 
 def may_add_nodes(needs: Mapping[str, float]) -> bool:
-    """Return False if Ray's autoscaler has said that it cannot add such a node, or if there is none: then it
-    only watches nodes that were started by hand. Fallback: True."""
+    """Return whether Ray's autoscaler may add a node with these resources. Fallback: True.
+
+    It is False if the autoscaler has said that it cannot, or if it only watches nodes that were started by
+    hand.
+    """
     with _guarded("say whether it adds nodes"):
         import ray
         from ray._raylet import GcsClient  # type: ignore[attr-defined]

@@ -68,8 +68,10 @@ def may_be_full(kind: KindConfig, is_own_cluster: bool) -> bool:
 
 
 def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
-    """Return what the user has to add for an executor to start. Empty if a node is large enough for one, and
-    if Ray may add such a node."""
+    """Return what the user has to add for an executor to start.
+
+    This is empty if a node is large enough, or if Ray may add such a node.
+    """
     needs = _needs(kind, is_own_cluster)
     for node in living_nodes():
         has_labels = all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())

@@ -1,4 +1,4 @@
-"""Lets the requests of each process take effect in their order. Ray starts an async actor's tasks in any.
+"""Makes the requests of each process take effect in order. Ray starts async actor tasks in any order.
 
 The sender counts its requests, and each says how many have come before it. One that waits for an `ObjectRef`
 is not counted, so it holds up no later one.
@@ -56,14 +56,14 @@ class _Sender:
 
 
 class Turns:
-    """For the thread of an event loop."""
+    """Orders the requests of each sender. Only the thread of an event loop may use it."""
 
     def __init__(self) -> None:
         self._senders: dict[str, _Sender] = {}
 
     @contextlib.asynccontextmanager
     async def take(self, turn: Turn) -> AsyncIterator[None]:
-        """Enter when the sender's earlier requests have left."""
+        """Enter the block when the sender's earlier requests have left it."""
         sender = self._senders.pop(turn.sender) if turn.sender in self._senders else _Sender()
         self._senders[turn.sender] = sender
         if len(self._senders) > MAX_SENDERS:

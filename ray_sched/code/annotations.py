@@ -28,7 +28,7 @@ _OF_GENERATORS: Final = (
 
 
 class _Written(NamedTuple):
-    """What the user has written, within what executors call."""
+    """The user's own function, unwrapped from the one that executors call."""
 
     function: Callable[..., Any]
     left_out: int
@@ -134,8 +134,10 @@ def _variables_of(function: Any) -> dict[str, Any]:
 
 
 def names_in(function: Any) -> dict[str, Any]:
-    """Return the variables that strings name in the annotations of a function, and in those of the classes
-    there that executors cannot import."""
+    """Return the variables that a function's string annotations name.
+
+    This includes the annotations of the classes in them that executors cannot import.
+    """
     written, found, seen = _written(function).function, dict[str, Any](), dict[int | str, Any]()
     try:
         signature = inspect.signature(written)

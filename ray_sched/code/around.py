@@ -1,8 +1,9 @@
 """The setting `around`: each attempt at a function runs within a context manager.
 
-The function gets a wrapper of its own sort, as from a decorator. So everything else, such as batches, DAGs
-and the pickles of functions, treats it as it treats the function. The context of an async function or a
-generator begins with its first step and ends with its last, in the same task or thread.
+The function gets a wrapper of the same sort (ordinary, async or generator), as from a decorator. So
+everything else, such as batches, DAGs and the pickles of functions, treats it as it treats the function. The
+context of an async function or a generator begins with its first step and ends with its last, in the same
+task or thread.
 """
 
 from __future__ import annotations

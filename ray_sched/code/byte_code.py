@@ -30,7 +30,7 @@ class Uses(NamedTuple):
     global_paths: dict[str, frozenset[Path]]
     """For each global variable, the attributes that are read. The empty path stands for any other use."""
     local_paths: dict[str, frozenset[Path]]
-    """The same for local variables, and for those of enclosing functions."""
+    """The attributes that are read from local variables, and from those of enclosing functions."""
     imports: list[Import]
     stores: bool
     """Whether it assigns to a global variable or to an attribute."""

@@ -40,7 +40,7 @@ CACHED: Final[Any] = type(functools.cache(len))
 _CONTAINERS: Final = frozenset((tuple, frozenset, list, dict, set))
 _WHOLE: Final[Collection[Path]] = ((),)
 _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
-"""What Python keeps in classes. The second one refers to all of the class, even to its line number."""
+"""Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
 _ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
 """The attributes in which descriptors, such as properties, keep their functions."""
 

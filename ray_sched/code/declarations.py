@@ -18,6 +18,6 @@ class Declared(NamedTuple):
 
 
 collected: dict[str, Declared] | None = None
-"""By name. None unless this process imports a release now."""
+"""The declared functions by name; None unless this process is importing a release."""
 deployed: frozenset[str] = frozenset()
 """The functions of the release that this process runs."""

@@ -112,7 +112,7 @@ def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None
 
 
 def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:
-    """Leave out what cannot be pickled: the function runs without it."""
+    """Pickle each variable. One that cannot be pickled is left out, and the function runs without it."""
     pickles = {}
     for name, value in names.items():
         with contextlib.suppress(Exception):
@@ -131,7 +131,7 @@ def _setup_by_name(body: Any) -> bytes:
 
 
 def _checked(function: Any, name: str) -> Any:
-    """Return what executors get."""
+    """Validate a function or a `(cls, args)` tuple, and return the form that executors get."""
     if isinstance(function, tuple):
         cls, *rest = function
         if not isinstance(cls, type) or not callable(getattr(cls, "run", None)) or len(rest) > 1:

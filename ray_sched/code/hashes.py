@@ -54,7 +54,7 @@ class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
     def persistent_id(self, obj: Any) -> Any:
         kind = type(obj)
         if kind is str:
-            # The key of a shared value ends with the value's hash.
+            # The store key of a shared value ends with the value's hash.
             return f"shared {obj.rpartition('/')[2]}" if obj.startswith(SHARED_VALUES) else f"str {obj}"
         if issubclass(kind, (set, frozenset)):
             return sorted(hash_of(item, self._on_code) for item in obj)

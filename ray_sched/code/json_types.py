@@ -43,7 +43,7 @@ def _step(place: int | str) -> str:
 
 
 class JsonType:
-    """Use `json_type` to make one."""
+    """A type that checks and converts JSON. Use `json_type` to make one."""
 
     def __init__(self, schema: Any) -> None:
         self.schema = schema
@@ -81,7 +81,9 @@ class JsonType:
 
 
 def json_type(annotation: Any, names: Mapping[str, Any]) -> JsonType | None:
-    """Return None for a type that allows everything. `names` are those from `annotations.names_in`.
+    """Return the `JsonType` of an annotation; None if it allows everything.
+
+    `names` are the variables from `annotations.names_in`.
 
     Raises any Exception for a type that pydantic cannot use: classes of the user take part in this.
     """
@@ -96,7 +98,7 @@ def json_type(annotation: Any, names: Mapping[str, Any]) -> JsonType | None:
 
 
 def _adapted(schema: Any) -> Any:
-    """Return a core schema that keeps what is right without a check."""
+    """Return a core schema that accepts unknown classes, and keeps extra fields, instead of checking them."""
     if type(schema) in (list, tuple):
         return type(schema)(map(_adapted, schema))
     if type(schema) is not dict:
@@ -166,8 +168,10 @@ class _Schemas(GenerateJsonSchema):
 def schemas_of(
     parameters: list[Any], result: Any, names: Mapping[str, Any]
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the JSON schemas of some parameters' types and then the result's, and the definitions to which
-    they refer as `#/$defs/NAME`. The schema of an unknown type is empty."""
+    """Return the JSON schemas of the parameters and then the result, and their shared definitions.
+
+    The schemas refer to definitions as `#/$defs/NAME`. The schema of an unknown type is empty.
+    """
     inputs: list[tuple[int, JsonSchemaMode, Any]] = []
     for place, annotation in enumerate([*parameters, result]):
         mode: JsonSchemaMode = "validation" if place < len(parameters) else "serialization"

@@ -28,7 +28,7 @@ class Piece(NamedTuple):
 
 
 _latest: deque[Piece] = deque()
-"""To compare bytes takes a tenth of the time of their hash."""
+"""The latest pieces. Comparing bytes with them takes a tenth of the time of hashing."""
 
 
 class Pieces:

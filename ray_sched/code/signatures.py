@@ -15,7 +15,7 @@ from ray_sched.code.type_outlines import OutlineReader, OutlineWriter, is_json_c
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION, Traits
 
 SIGNATURES: Final = "ray_sched/signatures/"
-"""The beginning of the keys under which the key-value store has signatures, before a function's name."""
+"""Prefix of the store keys of signatures. The function's name follows."""
 
 _MAX_TEXT: Final = 2000
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -82,7 +82,7 @@ def _described(parameter: inspect.Parameter) -> dict[str, Any]:
 
 
 def _add_schemas(described: dict[str, Any], types: list[Any], names: Mapping[str, Any]) -> None:
-    """`types` has those of the parameters, and then that of the result."""
+    """Add schemas to a signature. `types` has the parameters' types, and then the result's."""
     from ray_sched.code.json_types import schemas_of
 
     schemas, described["definitions"] = schemas_of(types[:-1], types[-1], names)

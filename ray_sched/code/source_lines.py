@@ -22,7 +22,7 @@ _FRAME: Final = re.compile(r'^(.*)File "<dynamic-code>", line (\d+), in (.*)\n',
 
 
 def lines_of(functions: Iterable[FunctionType]) -> list[cb.SourceLines]:
-    """Return the lines of those among the program's functions that executors do not import."""
+    """Return the source lines of the program's functions that executors do not import."""
     codes = [
         each.__code__
         for each in functions
@@ -33,7 +33,7 @@ def lines_of(functions: Iterable[FunctionType]) -> list[cb.SourceLines]:
 
 @functools.lru_cache(maxsize=1000)
 def _lines_of(code: CodeType, file: str) -> cb.SourceLines:
-    """`file` is a parameter because equal code objects may be from different files."""
+    """Return the source lines of a code object. Equal code may come from different files, hence `file`."""
     codes = [*codes_in(code)]
     last = max((line or 0 for each in codes for _, _, line in each.co_lines()), default=0)
     text = "".join(linecache.getlines(file)[code.co_firstlineno - 1 : last])

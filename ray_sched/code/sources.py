@@ -62,19 +62,18 @@ _PYTHON: Final = tuple(
     {os.path.realpath(sysconfig.get_path(kind)) for kind in ("stdlib", "platstdlib", "purelib", "platlib")}
 )
 given: Sources | None = None
-"""On an executor: the files of the program whose function runs. The functions that it calls have the same."""
+"""On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = uuid.uuid4().hex[:16]
 _lock = threading.Lock()
 _needed: set[str] = set()
 """Top-level modules that are not loaded yet, but that functions import when they run."""
 _latest: tuple[Any, Sources] | None = None
 _archives: dict[str, bytes] = {}
-"""By digest: the last ones, because functions that were registered with them may have to be registered
-again."""
+"""The latest archives by digest. Functions that use them may have to be registered again."""
 
 
 def version() -> tuple[Any, ...]:
-    """Return what changes when modules are loaded or loaded again. This is done for each call."""
+    """Return a value that changes when modules are loaded or reloaded. Each call runs this."""
     return (own_modules.find(), len(_needed)) if given is None else (given.digest, given.run)
 
 
@@ -129,7 +128,7 @@ def place_of(top: str) -> Path | None:
 
 
 def _missing_place(top: str) -> Path | None:
-    """As `place_of`, for a module that is not loaded."""
+    """Return the place of one of the program's modules that is not loaded; None if it is no such module."""
     try:
         spec = importlib.util.find_spec(top)
     except (ImportError, ValueError):

@@ -34,7 +34,7 @@ def is_json_constant(value: Any) -> bool:
 
 
 class OutlineWriter:
-    """`names` are those from `annotations.names_in`."""
+    """Writes the outlines of types. `names` are the variables from `annotations.names_in`."""
 
     def __init__(self, names: Mapping[str, Any]) -> None:
         self.classes: list[dict[str, Any]] = []
@@ -91,7 +91,7 @@ def _is_json(value: Any) -> bool:
 
 
 def _doc_of(cls: type) -> str | None:
-    """Dataclasses make up a docstring from their signature."""
+    """Return a class's own docstring, but not the one that a dataclass makes from its signature."""
     doc = vars(cls).get("__doc__")
     return inspect.cleandoc(doc) if doc and not doc.startswith(f"{cls.__name__}(") else None
 

@@ -61,8 +61,10 @@ class ExecutorActor:
             self.begin()
 
     def begin(self) -> None:
-        """Start to work. An executor that Ray has placed does so when its Policy has seen it. Until then, the
-        Policy may end it, because no call can be lost."""
+        """Start to work. An executor that Ray has placed does so only when its Policy has seen it.
+
+        Until then, the Policy may end it without losing a call.
+        """
         from ray_sched.code import process_objects
         from ray_sched.executor.process import child_processes, event_loops, memory_guard
 
@@ -106,20 +108,19 @@ class ExecutorActor:
         }
 
     def status(self) -> dict[str, Any]:
-        """Return the process id, the start as Unix time, and what `ready` and `ExecutorServer.status`
-        return."""
+        """Return the process id, the start as Unix time, the fields of `ready`, and the status."""
         return {"pid": os.getpid(), "started_at": self._started_at, **self.ready(), **self._server.status()}
 
     def depart(self, is_last: bool) -> None:
-        """As `ExecutorServer.depart`."""
+        """Leave the group: see `ExecutorServer.depart`."""
         self._server.depart(is_last)
 
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
-        """As `RunLog.after`."""
+        """Return the finished runs after a number: see `RunLog.after`."""
         return self._server.runs_after(number, most)
 
     def prints(self, call_id: str) -> list[str]:
-        """As `Prints.of`."""
+        """Return the lines that a call has printed: see `Prints.of`."""
         return self._server.prints(call_id)
 
     def why(self, name: str) -> ActorTrace:

@@ -135,11 +135,11 @@ class ExecutorServer:
         }
 
     def prints(self, call_id: str) -> list[str]:
-        """As `Prints.of`."""
+        """Return the lines that a call has printed: see `Prints.of`."""
         return self._parts.prints.of(call_id)
 
     def runs_after(self, number: int, most: int = MAX_RETURNED) -> list[FinishedRun]:
-        """As `RunLog.after`."""
+        """Return the finished runs after a number: see `RunLog.after`."""
         return self._parts.endings.runs.after(number, most)
 
     @property
@@ -158,13 +158,14 @@ class ExecutorServer:
         return time.monotonic() - max(self._run_thread.last_work, self._parts.async_calls.ended_at)
 
     def depart(self, is_last: bool) -> None:
-        """Take no more pins, finish all work, and leave. `is_last`: the group sends no further calls."""
+        """Take no more pins, finish all work, and leave. With `is_last`, the group sends no further calls."""
         self._parts.events.add(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
         self._parts.receiver.wake()
 
     def stop(self, timeout_s: float = 3.0) -> None:
-        """Tell the schedulers, close the ports, and end the threads. Runs that have not started are returned,
-        and other unfinished calls get an error. May be called again.
+        """Notify the schedulers, close the ports, and end the threads. May be called again.
+
+        Runs that have not started are returned, and other unfinished calls get an error.
 
         A function that runs for longer than `timeout_s` keeps its thread until it returns.
         """

@@ -47,7 +47,7 @@ from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.sockets import make_room, new_context
 
 MAX_WAITING: Final = 100_000
-"""Schedules, and triggers, that may wait for each other."""
+"""How many schedules and triggers may wait for each other."""
 MAX_USER_MESSAGES: Final = 10_000
 """User messages that may wait to be received. Further ones replace the oldest."""
 LINGER_MS: Final = 500
@@ -90,7 +90,7 @@ class EventQueue:
 
 
 class Components:
-    """Raises PortTakenError or ConfigError if a port cannot be bound.
+    """The parts of an executor. Raises PortTakenError or ConfigError if a port cannot be bound.
 
     Only the thread that holds `lock` may use `queue`, `functions`, `endings` and `runner`. It releases the
     lock while it runs user code or waits for messages.
@@ -166,7 +166,7 @@ class Components:
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
-        """The outcome of what the previous process had started."""
+        """The outcome of the runs that the previous process had started."""
         if owns_process:
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()

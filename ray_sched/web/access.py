@@ -1,5 +1,8 @@
-"""Access control: the HTTP server accepts requests with the group's token, from its own page or from
-programs. A call token (`tokens.py`) reaches only the routes that this module names."""
+"""Access control for the HTTP server.
+
+The server accepts requests with the group's token, from its own page or from programs. A call token
+(`tokens.py`) reaches only the routes that this module names.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ class Access:
         await self._app(scope, receive, send_safely)
 
     async def _check_call_token(self, scope: Scope, given: str) -> CallToken | None:
-        """Return None if this is no call token. Raises ProblemError for what the token may not do."""
+        """Return the call token of a request, or None. Raises ProblemError for what the token may not do."""
         try:
             token = None if self._is_token(given) else await self._call_tokens.find(given)
             if token is not None:
@@ -102,7 +105,7 @@ class Access:
             raise ProblemError(403, "this token only calls functions, and reads its own calls")
 
     def _check_origin(self, headers: dict[str, str]) -> None:
-        """Refuse requests that another site's page makes, also one whose name now has our address."""
+        """Refuse requests from another site's page, even if that site's name resolves to our address."""
         site = headers.get("sec-fetch-site")
         if site is not None:  # a browser says so itself, also behind a proxy that changes the host
             if site not in ("same-origin", "none"):

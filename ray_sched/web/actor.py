@@ -13,7 +13,7 @@ from ray_sched.config import Config
 
 
 class WebActor:
-    """Raises PortTakenError or ConfigError if it cannot listen."""
+    """The actor of the HTTP server. Raises PortTakenError or ConfigError if it cannot listen."""
 
     def __init__(self, config: Config) -> None:
         from ray_sched.web.app import create_app  # see `group.PARTS`

@@ -46,14 +46,14 @@ _STATIC: Final = Path(__file__).parent / "static"
 _PERIOD_S: Final = 1.0
 """Time between two reports to the page."""
 _LIMIT: Final = 1000
-"""Calls, and functions in the OpenAPI document, that one answer has at most."""
+"""The most calls in one answer, and the most functions in the OpenAPI document."""
 
 _CANCEL_S: Final = 30.0
 """Time that a request waits for the end of the call that it cancels."""
 _OPEN: Final = (WAITING, RUNNING)
 
 _PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS)
-"""Those of a call."""
+"""The query parameters of a call."""
 
 _LAST: Final = "last"
 """The id of a call's last event."""
@@ -233,7 +233,7 @@ class _Pages:
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
     async def health(self, request: Request) -> Response:
-        """Anybody may ask, so requests share one question to the Ingress in a second."""
+        """Answer a health check. It needs no token, so the Ingress is asked at most once a second."""
         now = time.monotonic()
         if self._health is None or (self._health.done() and now - self._health_at > _PERIOD_S):
             self._health, self._health_at = asyncio.ensure_future(self._ask(self._view.takes_calls)), now
@@ -275,7 +275,7 @@ class _Pages:
         return _event_stream(events())
 
     async def _latest_report(self) -> str:
-        """Return an event with the overview. All who look share one report in a second."""
+        """Return an event with the overview. All open pages share one report each second."""
         async with self._lock:
             if time.monotonic() - self._reported_at > 0.9 * _PERIOD_S:
                 self._report = _event(await self._ask(self._live.report))
@@ -323,7 +323,7 @@ class _Pages:
         return Response(status_code=204)
 
     async def _ask(self, function: Callable[..., T], *args: Any) -> T:
-        """Run what waits for other actors in a thread of its own."""
+        """Run a function that waits for other actors in a thread of its own."""
         return await asyncio.to_thread(function, *args)
 
     async def _body(self, request: Request) -> bytes:
@@ -346,7 +346,7 @@ class _Pages:
 
 
 def _may_hide_body(request: Request) -> bool:
-    """True for HTTP/1.0 without a length: the server would not read a body that follows.
+    """Return True for HTTP/1.0 without a length: the server would not read a body that follows.
 
     nginx forwards a request without a body in that form, but adds `Connection: close`.
     """

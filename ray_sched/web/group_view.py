@@ -21,8 +21,7 @@ _WITH_METRICS: Final = (names.INGRESS, names.SCHEDULER, names.POLICY, names.GOSS
 
 
 class GroupView:
-    """Asks the actors. Every method waits for them, for 3 s at most; those that do not answer are
-    left out."""
+    """Asks the group's actors. Each method waits at most 3 s, and leaves out actors that do not answer."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -42,17 +41,17 @@ class GroupView:
             return False
 
     def recent_calls(self, most: int) -> list[CallReport]:
-        """As `IngressActor.recent_calls`. Raises NotRunningError if the Ingress does not answer."""
+        """Return the Ingress's latest calls. Raises NotRunningError if the Ingress does not answer."""
         found: list[CallReport] = self._ask_ingress("recent_calls", most)
         return found
 
     def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
-        """As `IngressActor.ended_calls`. Raises NotRunningError."""
+        """Return the calls that have ended: see `IngressActor.ended_calls`. Raises NotRunningError."""
         found: tuple[int, list[CallReport]] = self._ask_ingress("ended_calls", after)
         return found
 
     def one_call(self, name: str) -> CallReport | None:
-        """As `IngressActor.one_call`. Raises NotRunningError."""
+        """Return the report of one call: see `IngressActor.one_call`. Raises NotRunningError."""
         found: CallReport | None = self._ask_ingress("one_call", name)
         return found
 
@@ -67,7 +66,7 @@ class GroupView:
         }
 
     def prints(self, call_id: str) -> list[str]:
-        """As `Group.prints`."""
+        """Return what the executors remember of a call's prints."""
         return self._attached().prints(call_id)
 
     def samples(self) -> dict[str, list[Sample]]:
@@ -90,7 +89,7 @@ class GroupView:
         return {role: found for role, found in answers.items() if not _is_error(found)}
 
     def _attached(self) -> Group:
-        """Raises NotRunningError if the group is gone."""
+        """Return the group, looked up again if that is due. Raises NotRunningError if it is gone."""
         with self._lock:
             now = time.monotonic()
             if self._group is None or now - self._attached_at > _ATTACH_S:

@@ -12,7 +12,7 @@ from ray_sched.wire import jobs_pb2 as pb
 
 WEEK_MINUTES: Final = 7 * 24 * 60
 POINTS: Final = 180
-"""A chart has at most about so many."""
+"""A chart has at most about this many points."""
 _STEPS_MINUTES: Final = (1, 2, 5, 10, 30, 60)
 _COUNTS: Final = [each.name for each in fields(Tally)]
 

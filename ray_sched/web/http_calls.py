@@ -48,7 +48,7 @@ _REQUEST_S: Final = 60.0
 _WATCH_AFTER_S: Final = 0.02
 """Calls that end within this time need no task that watches their connection."""
 _CANCEL_AGAIN_S: Final = 0.5
-"""A call that an executor has may wait again: it is returned, or has a further attempt."""
+"""The pause between repeated cancels. A running call may wait again, if it is returned or retried."""
 
 _CONTENT_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -108,7 +108,7 @@ def dag_call(name: str, body: bytes) -> cb.DagCall:
 
 
 def _is_json(content_type: str) -> bool:
-    """True for JSON, for requests without a type, and for what curl sends unless it is told otherwise."""
+    """Return True for JSON, for requests without a type, and for curl's default type."""
     kind = content_type.partition(";")[0].strip().lower()
     return kind in ("", "application/json", "application/x-www-form-urlencoded") or kind.endswith("+json")
 
@@ -188,7 +188,7 @@ def _check(value: cb.Value, what: str) -> None:
 
 
 def _failed(call_id: str, problem: ProblemError, own_status: int) -> dict[str, Any]:
-    """`own_status` is that of an HttpError, or 0."""
+    """Return the state of a failed or cancelled call. `own_status` is that of an HttpError, or 0."""
     if own_status:
         return {"id": call_id, "state": "failed", "error": problem.detail, "status": own_status}
     is_cancelled = problem.status == 409 or problem.detail.startswith(CANCELLED)
@@ -199,7 +199,7 @@ def _failed(call_id: str, problem: ProblemError, own_status: int) -> dict[str, A
 
 
 class HttpCalls:
-    """Sends calls, and gives their results. For the thread of the event loop."""
+    """Sends calls, and returns their results. Only the thread of the event loop may use it."""
 
     def __init__(self, config: Config) -> None:
         keys = Keys.of_group(config.security.curve)
@@ -211,7 +211,7 @@ class HttpCalls:
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self.jobs = JobRequests(self._connection, _REQUEST_S)
-        """Not for the thread of the event loop: its methods wait."""
+        """Requests about jobs. They block, so the thread of the event loop must not make them."""
 
     @property
     def kvs(self) -> KvsClient:
@@ -222,7 +222,7 @@ class HttpCalls:
         return await self._declared.of(function)
 
     def receiving(self) -> AbstractContextManager[None]:
-        """As `Connection.received_by`."""
+        """Return a context in which this event loop receives: see `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
 
     async def respond(
@@ -231,7 +231,8 @@ class HttpCalls:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
         A call that has not started is cancelled after `timeout_s` seconds, or when `receive` says that the
-        client has left. A job goes on, and so does a call with a key: other requests may wait for it.
+        client has left. A job goes on, and so does a call with an idempotency key: other requests may wait
+        for it.
 
         Raises ProblemError.
         """
@@ -387,8 +388,10 @@ async def is_set(event: asyncio.Event, timeout_s: float | None) -> bool:
 
 
 class ItemResponse(StreamingResponse):
-    """`items` yields JSON, and may raise ProblemError. `stop` is called at the end, also if the client
-    leaves."""
+    """Streams the items of a generator. `items` yields JSON, and may raise ProblemError.
+
+    `stop` is called at the end, also if the client leaves.
+    """
 
     def __init__(self, items: AsyncIterator[bytes], stop: Callable[[], None], accept: str) -> None:
         content, media_type = (_lines(items), LINES) if LINES in accept.lower() else (_events(items), EVENTS)

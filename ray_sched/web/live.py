@@ -1,7 +1,8 @@
 """The live overview of the page: the state of the group, and statistics of the last minute.
 
 The Web actor asks the others only while a page is open. The Ingress sends a sample of the calls that have
-ended, and executors send samples of their runs. A running number says for how many each of them stands.
+ended, and executors send samples of their runs. A serial number shows how many calls or runs each sample
+stands for.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from ray_sched.web.statistics import WINDOW_S, Window
 _IDLE_S: Final = 5.0
 """After a longer pause the statistics begin anew."""
 _RUNS: Final = 300
-"""Runs that all executors together send at once."""
+"""The most runs that all executors together send for one report."""
 _SHOWN: Final = 500
-"""Registered functions that are shown although none of their calls ran in the last minute."""
+"""The most registered functions that are shown without a call in the last minute."""
 
 SignaturesOf = Callable[[Iterable[str]], Mapping[str, dict[str, Any]]]
 
 
 class Live:
-    """For one thread at a time."""
+    """Builds the reports of the overview. Only one thread at a time may use it."""
 
     def __init__(self, view: GroupView, signatures_of: SignaturesOf) -> None:
         self._view = view

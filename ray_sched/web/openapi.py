@@ -63,7 +63,7 @@ _STATE: Final = {
 }
 _STARTED: Final = {"type": "object", "properties": {"id": {"type": "string"}}, "required": ["id"]}
 MAX_KEY: Final = MAX_HTTP_NAME
-"""Characters of an `Idempotency-Key`, and of the names of limits and locks."""
+"""The most characters of an `Idempotency-Key`, and of the names of limits and locks."""
 CALL_OPTIONS: Final = {
     name: option.values.schema() | {"description": option.meaning.partition(". ")[0].removesuffix(".")}
     for name, option in options_in(Where.HTTP).items()

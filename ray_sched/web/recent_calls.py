@@ -1,5 +1,4 @@
-"""The latest calls, for the page. Their states come from the Ingress's table, and the executors' runs add
-details.
+"""The latest calls, for the page. The Ingress has their states, and the executors add details.
 
 All functions wait for the actors, and raise NotRunningError if the Ingress does not answer.
 """
@@ -22,17 +21,19 @@ from ray_sched.web.group_view import GroupView
 from ray_sched.wire import jobs_pb2
 
 _ALL: Final = 10_000
-"""As many as the Ingress remembers."""
+"""A number of calls that includes all that the Ingress remembers."""
 _STEPS: Final = 100
-"""Calls that are read in addition, because steps of DAGs are left out."""
+"""How many further calls are read, because steps of DAGs are left out."""
 
 Runs = Sequence[tuple[str, FinishedRun]]
 """Runs of one call, each with its executor's address."""
 
 
 def latest(view: GroupView, search: str, name: str, limit: int, state: str = "") -> list[dict[str, Any]]:
-    """Return the latest calls that have the text in their id, name, executor or error; with a name, only
-    those of this function or DAG; with a state, only those in it."""
+    """Return the latest calls whose id, name, executor or error contains `search`.
+
+    A `name` selects the calls of one function or DAG, and a `state` the calls in that state.
+    """
     calls = [
         call
         for call in view.recent_calls(_ALL if search or name or state else limit + _STEPS)

@@ -44,13 +44,15 @@ def create_server(app: ASGIApp) -> uvicorn.Server:
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """False for the two warnings about an ignored Upgrade header, which Java sends with each request."""
+    """Return False for the two warnings about an Upgrade header, which Java sends with each request."""
     return not str(record.msg).startswith(("Unsupported upgrade request", "No supported WebSocket library"))
 
 
 def listening(host: str, port: int) -> socket.socket:
-    """Return a socket that listens on this port. Where the default one is taken, for example by the page of
-    another group, it is the next free one. Raises PortTakenError, ConfigError."""
+    """Return a socket that listens on this port. Raises PortTakenError, ConfigError.
+
+    If the default port is taken, for example by the page of another group, the next free one is used.
+    """
     for candidate in range(port, port + (MOST_PAGES if port == PAGE_PORT else 1)):
         # Only with the protocol given does asyncio set TCP_NODELAY; without that, answers take 40 ms.
         created = socket.socket(proto=socket.IPPROTO_TCP)

@@ -3,8 +3,8 @@
 A token is `rs.NAME.SECRET`. The store has a record for each name, with the hash of the token. A secret has
 256 random bits, so a fast hash is enough.
 
-Each token has a random id. It is a part of the ids of the token's calls, and of their keys. So a call's id
-says whose it is, also after a restart, and no key of a token is that of another caller.
+Each token has a random id, which is a part of the ids and idempotency keys of its calls. So a call's id shows
+its owner, also after a restart, and no two callers share an idempotency key.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from ray_sched.kvs.watched import WatchedValues
 from ray_sched.wire.codec import check_name
 
 RECORDS: Final = "ray_sched/tokens/"
-"""The beginning of the keys of records, before a token's name."""
+"""Prefix of the store keys of records. The token's name follows."""
 INDEX: Final = "ray_sched/token_names"
-"""The key of a set with all names that were ever used."""
+"""The store key of a set with all names that were ever used."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w-]{0,62}", re.ASCII)
 _TOKEN: Final = re.compile(rf"rs\.({_NAME.pattern})\.[\w-]+", re.ASCII)
 _CALL_ID: Final = re.compile(rf"\w{{{ID_LENGTH}}}-(t[0-9a-f]+)-\d+", re.ASCII)
@@ -96,7 +96,7 @@ def all_tokens(kvs: KvsClient) -> list[CallToken]:
 
 
 def revoke_token(kvs: KvsClient, name: str) -> None:
-    """Raises BadMessageError if there is no such token, and KvsError."""
+    """Remove a token. Raises BadMessageError if there is no such token, and KvsError."""
     if not _NAME.fullmatch(name) or not kvs.get_bytes(RECORDS + name):
         raise BadMessageError(f"there is no token {name[:100]!r}: `ray-sched token list` lists the tokens")
     kvs.remove(RECORDS + name)
@@ -106,7 +106,7 @@ def revoke_token(kvs: KvsClient, name: str) -> None:
 
 
 class CallTokens:
-    """For the thread of the event loop. All methods raise KvsError and TimedOutError."""
+    """Checks call tokens, in the thread of the event loop. All methods raise KvsError, TimedOutError."""
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         self._records = WatchedValues(kvs, config.kvs_host, _parsed)

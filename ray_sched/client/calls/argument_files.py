@@ -21,7 +21,7 @@ MAX_SAMPLES: Final = 16
 
 class ArgumentFiles:
     def __init__(self, is_near: bool, ip: str) -> None:
-        """`is_near`: the scheduler is on this machine. Executors can connect to `ip`, unless it is empty."""
+        """`is_near` is True if the scheduler is on this machine. Executors connect to `ip`, if it is set."""
         self._is_near = is_near
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
@@ -33,7 +33,10 @@ class ArgumentFiles:
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
 
     def may_use_files(self, options: Options, is_stored: bool) -> bool:
-        """Files end with this program. So calls for which others may wait avoid them."""
+        """Return whether a call's large arguments may be in files.
+
+        Files end with this program, so calls for which other programs may wait avoid them.
+        """
         is_for_others = is_stored or options.key is not None
         return self.in_files and not options.detached and (self._is_near or not is_for_others)
 
@@ -48,7 +51,7 @@ class ArgumentFiles:
                 self.origin = self._server.origin
 
     def _sample(self, name: str) -> str:
-        """Return the hash of a sample, and those of earlier files whose arrays the program no longer has."""
+        """Return the hash of a file's sample, then those of earlier files whose arrays are gone."""
         sample = shared_files.sample_of(_own(name))
         in_calls = set(map(id, shared_files.sources.copy().values()))
         earlier = [each for each in self._sources.items() if each[0] != sample][-MAX_SAMPLES:]

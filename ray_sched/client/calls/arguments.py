@@ -33,19 +33,19 @@ class ArgumentDependencies:
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
-        """By their names in the message."""
+        """The futures among the arguments, by their names in the message."""
         self.stand_ins: dict[str, Future[Any]] = {}
-        """Take the places of some of them for the scheduler: see `keyed.py`."""
+        """The futures that the scheduler gets in place of some `futures`: see `keyed.py`."""
         self.takes_aliases = False
         """Whether the scheduler finds inputs whose names are not their ids."""
         self.must_wait = False
-        """Whether the call is sent only when these are done."""
+        """Whether the call is sent only when its `futures` are done."""
         self.by_name = True
         """Whether all functions that get these arguments have the program's modules."""
         self.refusals = 0
-        """How often the scheduler did not have one. After the second time, large results are sent, too."""
+        """How often the scheduler lacked an input. After the second time, large results are sent, too."""
         self.files: list[OwnFile] = []
-        """In shared memory."""
+        """The files in shared memory that hold large arguments."""
 
     @property
     def size(self) -> int:

@@ -8,7 +8,7 @@ from ray_sched.kvs.watched import WatchedValues
 
 
 class DeclaredOptions:
-    """A cache of these options. For the thread of an event loop."""
+    """A cache of the declared options. Only the thread of an event loop may use it."""
 
     def __init__(self, kvs: KvsClient, kvs_host: str) -> None:
         self._values = WatchedValues(kvs, kvs_host, _parsed)

@@ -18,7 +18,7 @@ MAX_CACHED: Final = 1024
 
 
 class Headers:
-    """Thread-safe.
+    """Builds and caches the headers of calls. Thread-safe.
 
     Args:
         sender: The fields that all calls of this client have.

@@ -1,8 +1,8 @@
 """Futures among the arguments of a call.
 
 A call is sent at once, with the names of its open inputs and of its large ones. Small results that the
-program has already go into the message. It waits here until its futures are done only if the scheduler lacks
-an input: that has failed, is not accepted, or is a call of another group.
+program has already go into the message. The call waits in the program for its futures only if the scheduler
+lacks an input. That happens if the input has failed, is not accepted yet, or belongs to another group.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
 
 
 def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: OpenCalls) -> bool:
-    """Return whether the scheduler should know the call of a future, or the one whose key it shares."""
+    """Return whether the scheduler should know a future's call, or the call that it has joined."""
     if _is_unwatched_job(future) or future.large is not None or is_of_other_client(future, table):
         return True
     if future.id in table.sent and not future.has_ended():
@@ -87,14 +87,14 @@ def _alias(name: str, future: Future[Any]) -> pb.InputAlias | None:
 
 
 def is_of_other_client(future: Future[Any], table: OpenCalls) -> bool:
-    """Return whether a future is open, and not in this table. One from before a fork never ends here."""
+    """Return whether a future is open in another client. Futures from before a fork do not count."""
     if _is_unwatched_job(future) or future in table.unfinished or future.id in table.sent:
         return False
     return not future.has_ended() and future.number >= Future.first_own
 
 
 def resolved(needs: ArgumentDependencies) -> Found:
-    """As `split`, after `when_done`."""
+    """Return a call's inputs as `split` does, after `when_done` has waited for its futures."""
     futures = needs.futures
     ids = [name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each)]
     results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
@@ -105,7 +105,7 @@ def resolved(needs: ArgumentDependencies) -> Found:
 def when_done(
     needs: ArgumentDependencies, what: str, send: Callable[[], None], fail: Callable[[BaseException], None]
 ) -> None:
-    """Call `send` when all futures are done. It may read their results, and raise their errors for `fail`."""
+    """Call `send` when all futures are done. An error of a future or of `send` goes to `fail`."""
     futures = [*needs.futures.values()]
     if any(future.number < Future.first_own and not future.done() for future in futures):
         fail(NotRunningError(f"{what} needs a result from before a fork: only the parent process gets that"))
@@ -136,7 +136,10 @@ def when_done(
 
 
 def _later(function: Callable[[], None], in_thread: bool) -> None:
-    """A thread may wait for the store or for another machine. It also ends the recursion of a long chain."""
+    """Call a function, in a new thread if `in_thread`.
+
+    A thread may wait for the store or for another machine. It also ends the recursion of a long chain.
+    """
     if in_thread:
         try:
             threading.Thread(target=function, name="inputs", daemon=True).start()

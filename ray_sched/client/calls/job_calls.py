@@ -22,17 +22,19 @@ from ray_sched.wire.message_types import USES
 R = TypeVar("R")
 
 REPEAT_S: Final = 3600.0
-"""After this time, the next job names all keys again."""
+"""After this time, the next job names all store keys again."""
 REPLY_S: Final = 60.0
 MAX_KEYS: Final = 1000
-"""In one message."""
+"""The most store keys in one message."""
 
 
 class JobNeeds:
-    """Names the keys of the store that a client's jobs may need: see `Uses` in jobs.proto. Thread-safe."""
+    """Sends the store keys that a client's jobs may need: see `Uses` in jobs.proto. Thread-safe."""
 
     def __init__(self, connection: Connection, all_keys: Callable[[], Iterable[str]]) -> None:
-        """`all_keys` returns the keys that the client uses now, also those that it has given to `add`."""
+        """`all_keys` returns the store keys that the client uses now, also those that it has given to
+        `add`.
+        """
         self._all_keys = all_keys
         self.last_job = -1
         """A `Future.number` from when the latest job or schedule was made."""
@@ -40,7 +42,7 @@ class JobNeeds:
         self._keys: list[str] = []
         self._known: set[str] = set()
         self._sent: dict[str, int] = {}
-        """How many of the keys were named for each program. An executor's client makes jobs for many."""
+        """How many store keys were named for each program. An executor's client makes jobs for many."""
         self._repeat_at = 0.0
         self._lock = threading.RLock()
 
@@ -51,7 +53,7 @@ class JobNeeds:
                 self._keys.append(key)
 
     def send(self, program: str, function: str) -> None:
-        """Name the new keys before a job or schedule of this function. Raises NotRunningError."""
+        """Send the new store keys before a job or schedule of this function. Raises NotRunningError."""
         self.last_job = next(Future.numbers)
         with self._lock:
             if (now := time.monotonic()) >= self._repeat_at:
@@ -70,7 +72,7 @@ class JobNeeds:
             self._sent[program] = len(self._keys)
 
     def repeat(self) -> None:
-        """Let the next job name all keys: a request may have been lost."""
+        """Let the next job name all store keys again, because a request may have been lost."""
         self._repeat_at = 0.0
 
     def _on_reply(self, reply: list[bytes] | RaySchedError) -> None:
@@ -85,7 +87,10 @@ class JobFuture(Future[R]):
     """
 
     def defer(self, watch: Callable[[Future[Any]], None], ending_s: Callable[[str], float]) -> None:
-        """`ending_s` returns how long to wait for the result of an id: 0 unless the call has ended."""
+        """Put off `watch` until the future is first used.
+
+        `ending_s` returns how long to wait for the result of an id: 0 unless the call has ended.
+        """
         self._watch, self._ending_s = watch, ending_s
         del self._state
 

@@ -21,7 +21,7 @@ class JobFilters(TypedDict, total=False):
 
 
 class Selection:
-    """Filters that are checked. The constructor raises BadMessageError."""
+    """A validated set of filters. The constructor raises BadMessageError."""
 
     def __init__(
         self,
@@ -54,7 +54,10 @@ class Selection:
 
 
 def has_filters(id: str | None, filters: Mapping[str, Any]) -> bool:
-    """Raise BadMessageError unless there is either an id or a filter. None must not select all jobs."""
+    """Return whether filters are given. Raises BadMessageError unless there is either an id or a filter.
+
+    So an id of None cannot select all jobs by mistake.
+    """
     is_filtered = any(value is not None for value in filters.values())
     if is_filtered == (id is not None):
         raise BadMessageError(f"give either an id, or some of {', '.join(JobFilters.__annotations__)}")

@@ -1,4 +1,4 @@
-"""Calls with a `key`. Two calls with the same key must have the same arguments.
+"""Calls with an idempotency key. Two calls with the same one must have the same arguments.
 
 The Ingress compares a hash of the arguments on arrival. That hash leaves out arguments with futures, so
 the call need not wait in the program. These are compared later: the executor of the first call stores their
@@ -10,8 +10,9 @@ hashes. If a later call gets the shared result, its client waits for its own fut
 | has none | is refused once if it has futures. The refusal has the hashes with which it will compare. |
 | fails with an input | is made again if its own inputs succeed: the key is free by then. |
 
-A call that needs the result of the later call must not run before the comparison, nor wait in the program. So
-it gets a *stand-in* for that input: a call of `shared_result`, which compares on an executor.
+A call that needs the result of the later call must not run before the comparison. It should not wait in the
+program either. So it gets a *stand-in* for that input: a call of `shared_result`, which compares on an
+executor.
 """
 
 from __future__ import annotations
@@ -57,17 +58,17 @@ Submit = Callable[..., Future[Any]]
 
 
 class Comparison(NamedTuple):
-    """What compares the arguments of a call with those of the first call with its key."""
+    """The data for comparing a call's arguments with those of the first call with its idempotency key."""
 
     what: str
     header: bytes
     arguments: bytes
-    """Empty if none of them has a future."""
+    """The serialized arguments; empty if none of them has a future."""
 
     def first_hashes(self, read: Callable[[list[str]], Iterable[Any]]) -> list[pb.ArgumentHashes] | None:
-        """Return those of the call that has run; None if that is this call, or if they are not known.
+        """Return the hashes of the call that has run; None if that is this call, or if they are unknown.
 
-        `read` returns the values of keys in the store.
+        `read` returns the values of store keys.
         """
         fields = header_of(self.header).fields
         own = fields.hashes.values()
@@ -96,7 +97,10 @@ class Comparison(NamedTuple):
 
 
 def shared_result(result: Any, comparison: Comparison, results: Mapping[str, Any]) -> Any:
-    """Return the result of a key, unless a later call has other arguments. Stored jobs name this function."""
+    """Return the shared result of an idempotency key. Raises RefusedError if the arguments differ.
+
+    Stored jobs refer to this function by name.
+    """
     first = comparison.first_hashes(lambda keys: nesting.library().get(keys, deserialize=False).values())
     if first is not None:
         comparison.check(first, results.__getitem__)
@@ -104,7 +108,7 @@ def shared_result(result: Any, comparison: Comparison, results: Mapping[str, Any
 
 
 class KeyedCalls:
-    """Thread-safe."""
+    """Compares the arguments of calls that share an idempotency key. Thread-safe."""
 
     def __init__(
         self, kvs: KvsClient, table: OpenCalls, sender: Sender, finder: Finder, submit: Submit
@@ -138,7 +142,7 @@ class KeyedCalls:
     # --- after a refusal ---
 
     def offer_to_compare(self, call: OpenCall, holder: pb.KeyHolder) -> None:
-        """Send a call again, which says that it compares its arguments with those of the holder."""
+        """Send a call again, with an offer to compare its arguments with those of the holder."""
         self._compare_later(call, holder.hashes)
         self._sender.send_again(call)
 
@@ -151,7 +155,7 @@ class KeyedCalls:
         self._sender.send_again(call)
 
     def _stand_in(self, joined: OpenCall, holder: pb.KeyHolder, of_reader: Options) -> Future[Any]:
-        """A stand-in lasts as long as the call that reads it."""
+        """Return the stand-in for an input. It lasts as long as the call that reads it."""
         is_job = of_reader.detached or of_reader.key is not None
         made = joined.comparisons = joined.comparisons or {}
         if is_job not in made:
@@ -174,7 +178,7 @@ class KeyedCalls:
         call.check = self._in_thread(partial(self._check, call))
 
     def _in_thread(self, check: Check) -> Check:
-        """The thread that receives must not wait for the store."""
+        """Wrap a check to run in its own thread: the receiving thread must not wait for the store."""
 
         def run(waiting: OpenCall, result: Outcome) -> None:
             try:
@@ -191,7 +195,7 @@ class KeyedCalls:
         return start
 
     def _check(self, made: OpenCall, waiting: OpenCall, result: Outcome) -> None:
-        """End a call with the result of its key, unless that call had other inputs.
+        """End a call with the shared result, or with an error if the first call had other inputs.
 
         `waiting` is the call that was `made`, or the one that watches its job.
         """

@@ -42,7 +42,7 @@ REQUEST_S: Final = 60.0
 """Enough for a restart of the scheduler."""
 LAST_REQUEST_S: Final = 1.0
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25
-"""Between two requests for a result that is being copied or made again."""
+"""The pauses between requests for a result that is being copied or made again."""
 UNREACHABLE_S: Final = 600.0
 """For this time, a server that could not be reached is not tried again."""
 CHECK_S: Final = 30.0
@@ -53,7 +53,10 @@ Reconnect = Callable[[float], AbstractContextManager[tuple[Connection, KvsClient
 
 
 class LargeResults:
-    """Thread-safe. `confirm` is `AnswerStream.confirm`. `may_connect`: executors admit this client."""
+    """Reads and releases the large results of one client. Thread-safe.
+
+    `confirm` is `AnswerStream.confirm`. `may_connect` is True if executors admit this client.
+    """
 
     def __init__(
         self,
@@ -75,7 +78,7 @@ class LargeResults:
         self._lock = threading.Lock()
         self._fetcher = Fetcher(None)
         self._folders: dict[str, ResultFolder] = {}
-        """Those of this machine. While this process has their locks, they outlive the group."""
+        """The result folders of this machine. They outlive the group while this process locks them."""
         self._reader = Reader(self._fetcher, lambda: [*self._folders.values()], avoid_s=UNREACHABLE_S)
         self._released: list[str] = []
         self._unread: set[str] | None = None
@@ -118,8 +121,10 @@ class LargeResults:
     # --- reading ---
 
     def take_value(self, id: str, result: LargeResult) -> bytes:
-        """Return the serialized `Value` of an HTTP call, and let the scheduler remove it. This never
-        unpickles: for a pickle it returns an empty `Value`. Raises RaySchedError."""
+        """Return the serialized `Value` of an HTTP call, and let the scheduler remove it.
+
+        This never unpickles: for a pickle it returns an empty `Value`. Raises RaySchedError.
+        """
         try:
             found = result.read()
         finally:  # an idle server would not collect the future
@@ -138,7 +143,10 @@ class LargeResults:
         return self._open(ref, self._may_connect) or self._located(id, ref)
 
     def _open(self, ref: cb.BlobRef, may_connect: bool, store: Store = no_store) -> Content | None:
-        """Only one machine is asked: if a program cannot connect to that one, it usually reaches none."""
+        """Return the content of a result; None if it cannot be reached.
+
+        Only one machine is asked: if a program cannot connect to that one, it usually reaches none.
+        """
         places = Ref.of_result(ref)._replace(origins=ref.origins[:1] if may_connect else ())
         try:
             return self._reader.open(places, store)
@@ -204,7 +212,7 @@ class LargeResults:
             self._connection.send_request(ports.FUNCTION_CALL, parts, "release results", REQUEST_S, on_reply)
 
     def close(self, ends_group: bool) -> None:
-        """The client closes next. Let the scheduler keep only the unread results."""
+        """Let the scheduler keep only the unread results. Call this before the connection closes."""
         if ends_group:
             self._reconnect = None
         if self._unread is not None:
@@ -244,8 +252,10 @@ class LargeResults:
 
 
 def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
-    """Return a result that is no longer a blob. The store keeps that of a job for longer than the scheduler
-    knows the job. Raises RaySchedError."""
+    """Return the result for a reply that names no blob, from the store if necessary.
+
+    The store keeps a job's result for longer than the scheduler knows the job. Raises RaySchedError.
+    """
     key = answer_forms.stored_key(reply)
     if not key and parse(cb.Value, reply).error.cause != cb.RemoteError.RESULT_LOST:
         return reply

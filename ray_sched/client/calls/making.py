@@ -50,7 +50,7 @@ MAX_ITEM_BYTES: Final = 1 << 14
 
 
 class CallMaker:
-    """Thread-safe. For `program` see `Calls`."""
+    """Makes the calls of one client. Thread-safe. For `program` see `Calls`."""
 
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
@@ -111,8 +111,11 @@ class CallMaker:
         self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
         timeout_s: float, register: Register | None, function: bytes,
     ) -> list[Future[Any]] | None:  # fmt: skip
-        """As `call_function` for each item, but faster. Returns None, and makes no call, unless all arguments
-        are small, and the calls differ in nothing else."""
+        """Call a function for each item, as `call_function` does, but faster.
+
+        All arguments must be small, and the calls must differ in nothing else. Otherwise this makes no call
+        and returns None.
+        """
         if options.key is not None or spans.are_on() or nesting.held_locks():
             return None
         given = [each for each in map(small_arguments, items) if each is not None]
@@ -142,7 +145,7 @@ class CallMaker:
         self, name: str, chunk_size: int, *, options: Options, consistency: str, timeout_s: float,
         register: Register | None, function: bytes,
     ) -> BlockMaker | None:  # fmt: skip
-        """Return what makes the calls of a map in blocks; None if each has to be a call of its own."""
+        """Return a `BlockMaker` for a map; None if each item has to be a call of its own."""
         counts_each = options.limit or options.lock or options.max_waiting or options.is_delayed
         is_kept = options.key is not None or options.detached
         if counts_each or is_kept or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
@@ -218,7 +221,7 @@ class CallMaker:
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
         items: Items | None = None, wants_result: bool = True, owner: str = "",
     ) -> Future[Any]:  # fmt: skip
-        """Make a call whose arguments are a message already, and whose result is JSON if that says so.
+        """Make a call from a prepared message. The result is JSON if the message asks for that.
 
         The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. An `owner`
         becomes a part of the call's id. Raises NotRunningError.
@@ -228,7 +231,7 @@ class CallMaker:
         future = self._future(what, "", options, f"{owner}-" if owner else "")
         header = self._headers.of(message.name, is_dag, options, "normal", b"")
         call = OpenCall(future, header, b"", timeout_s, None)
-        # The result is always read, so a file pays only from the size for other machines.
+        # The result is always read. So a file is worth its cost only from `FAR_STAY_BYTES` on.
         call.change_header(
             as_json=message.as_json, traceparent=message.traceparent, stay_bytes=FAR_STAY_BYTES
         )
@@ -240,7 +243,7 @@ class CallMaker:
         """Return the start of a call's id."""
         program = nesting.program_of_calls()
         prefix = f"{program}-{self._program}" if program else self._program
-        if options.detached or options.key is not None:  # other programs may wait for a result with a key
+        if options.detached or options.key is not None:  # other programs may wait for its result
             prefix = detached(prefix)
         return prefix
 
@@ -301,7 +304,7 @@ class CallMaker:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
 
     def follow(self, call: OpenCall, advice: pb.Advice) -> None:
-        """Send a refused call in the form that the scheduler asks for."""
+        """Follow the scheduler's advice: send a refused call in the form that it asks for."""
         if advice.needs_values:
             in_program.send_values_instead(call, self._table, self._send)
         elif advice.to_compare:
@@ -334,7 +337,7 @@ class CallMaker:
     # --- jobs ---
 
     def program_of_jobs(self) -> str:
-        """Return the program with whose id the jobs of this thread begin."""
+        """Return the program id with which the ids of this thread's jobs begin."""
         return detached(nesting.program_of_calls() or self._program)
 
     def _name_needs(self, program: str, function: str) -> None:
@@ -354,7 +357,7 @@ class CallMaker:
         check, call.check, accepted.keyed = call.check, None, None
         if id == accepted.id:
             future = self._finder.future_of_job(accepted.what, id, call.timeout_s, made=made)
-        else:  # an earlier call has its key
+        else:  # an earlier call has its idempotency key
             future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
             if check is not None:
                 future.keyed, call.joined = call, id

@@ -12,9 +12,9 @@ from ray_sched.client.future import Future
 from ray_sched.client.request_builders import small_arguments
 
 BLOCK_BYTES: Final = 1 << 18
-"""A block with so many bytes takes no further item."""
+"""A block is full when it has this many bytes."""
 OPEN_S: Final = 0.001
-"""The items of a slow iterator wait so long for further ones."""
+"""How long the items of a slow iterator wait for further ones."""
 
 Item = tuple[Any, ...]
 """The arguments of one call."""
@@ -37,7 +37,7 @@ class Part(NamedTuple):
 
 
 class MapParts:
-    """One thread at a time may add items. Any thread may use the other methods.
+    """The parts of one map. One thread at a time may add items; any thread may use the other methods.
 
     Args:
         call: Makes the call for one item, unless there are `blocks`.
@@ -54,9 +54,9 @@ class MapParts:
         on_failure: Callable[[Exception], None],
     ) -> None:
         self.parts: deque[Part] = deque()
-        """Those whose results the program has not taken, in order."""
+        """The parts whose results the program has not taken, in order."""
         self.in_flight: deque[Part] | None = None
-        """If it is set, it gets each new part, too."""
+        """If set, this queue also gets each new part."""
         self.count = 0
         """How many items were added."""
         self._taken = self._added_bytes = self._taken_bytes = 0
@@ -69,7 +69,7 @@ class MapParts:
         self._items: list[Item] = []
         self._arguments: list[bytes] = []
         self._open_bytes = 0
-        """These three are the open block, which is not sent yet."""
+        """`_items`, `_arguments` and `_open_bytes` describe the open block, which is not sent yet."""
         self._is_closed = self._has_timer = False
 
     @property
@@ -79,7 +79,7 @@ class MapParts:
 
     @property
     def size(self) -> int:
-        """The size of their arguments."""
+        """The bytes in the arguments of the unread items."""
         return self._added_bytes - self._taken_bytes
 
     def take(self) -> Part:

@@ -23,7 +23,10 @@ Answer = tuple[str, bytes]
 
 
 class OpenBlock(OpenCall):
-    """Thread-safe. Its future ends when all items have. `new_future` makes the future for an id."""
+    """A block that was sent. Its future ends when all its items have ended. Thread-safe.
+
+    `new_future` makes the future for an id.
+    """
 
     def __init__(
         self, future: Future[Any], header: bytes, items: list[bytes], timeout_s: float,
@@ -43,7 +46,7 @@ class OpenBlock(OpenCall):
         future.add_done_callback(lambda _: self._wake())
 
     def future_of(self, position: int) -> Future[Any]:
-        """Return a future for an item that is in no table."""
+        """Return a new future for an item, without adding it to the table of calls."""
         return self._new_future(blocks.item_id(self.future.id, position))
 
     def wait_for(self, position: int, timeout_s: float | None) -> None:
@@ -54,7 +57,7 @@ class OpenBlock(OpenCall):
         signal.raw(timeout_s)
 
     def take_outcome(self, position: int, timeout_s: float | None) -> tuple[Any, BaseException | None]:
-        """After `wait_for`: as `Future.outcome` for an item, but only once."""
+        """Return an item's outcome, as `Future.outcome` does. Call this once, after `wait_for`."""
         entry = self.outcomes[position]
         if entry is None:
             return None, self.future.exception()
@@ -68,7 +71,7 @@ class OpenBlock(OpenCall):
         return result, error
 
     def _wake(self) -> None:
-        """End `wait_for` if it is due."""
+        """Wake the thread in `wait_for` if its item or the block has ended."""
         with self._lock:
             if (awaited := self._awaited) is None:
                 return
@@ -78,7 +81,7 @@ class OpenBlock(OpenCall):
                 signal.set_result(b"")
 
     def take(self, first: int, answer: bytes) -> list[Answer]:
-        """Take the answer for the items from a position on. Return those for calls of their own."""
+        """Record the answers for the items from `first` on. Return those of items that are calls now."""
         self.is_accepted = True
         answers, others = blocks.items_in(answer), []
         stop = first + len(answers)
@@ -123,8 +126,10 @@ class OpenBlock(OpenCall):
         return call
 
     def all_but(self, parts: Mapping[str, int]) -> list[OpenCall]:
-        """Make all items without an outcome calls of their own, and return these. The items of `parts`, as in
-        `CallStates.items`, stay. The block needs no further acceptance."""
+        """Turn the items without an outcome into calls of their own, and return these calls.
+
+        The items in `parts` (see `CallStates.items`) stay in the block, which now counts as accepted.
+        """
         others = set(range(len(self.outcomes)))
         for id, count in parts.items():
             root, first = blocks.place_of(id)
@@ -148,8 +153,10 @@ class BlockMaker(NamedTuple):
     """Makes the calls of one map."""
 
     pack: Callable[[Sequence[Any]], bytes | Callable[[], Future[Any]]]
-    """Returns an item's serialized arguments, or a function that makes its call: items with futures,
-    references or large values are calls of their own. Raises BadMessageError."""
+    """Returns an item's serialized arguments, or a function that makes its call.
+
+    Items with futures, references or large values are calls of their own. Raises BadMessageError.
+    """
     send: Callable[[list[bytes]], OpenCall]
     """Sends items as a block, or one item as a call. Any thread may use it. Raises NotRunningError."""
     call_later: Callable[[float, Callable[[], None]], None]

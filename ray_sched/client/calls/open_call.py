@@ -22,7 +22,7 @@ Check = Callable[["OpenCall", Outcome], None]
 
 
 class OpenCall:
-    """The class attributes are defaults, which most calls keep."""
+    """A call without a result. The class attributes are defaults, which most calls keep."""
 
     options: Options = DEFAULTS
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
@@ -30,13 +30,13 @@ class OpenCall:
     """The names of the calls whose results the scheduler adds to its arguments."""
     aliases: Sequence[pb.InputAlias] = ()
     functions: Sequence[str] = ()
-    """Those of a DAG that get arguments, in their order."""
+    """The functions of a DAG that get arguments, in their order."""
     items: Items | None = None
     """Takes the items of its generator."""
     waits_for_room = True
     """Send the call again while the scheduler's queue is full."""
     wants_result = True
-    """If not, its future ends when the call is accepted: see `Sender._hand_over`."""
+    """If False, the future ends when the call is accepted: see `Sender._hand_over`."""
     has_files = False
     """Whether `arguments` name files of this program."""
     large: SentArguments | None = None
@@ -45,19 +45,19 @@ class OpenCall:
     """Whether its function or DAG was registered again for it."""
     has_renewed_limit = False
     early_refusals = 0
-    """How often the scheduler did not have a call of another client yet, which is an input."""
+    """How often the scheduler did not yet have an input that is a call of another client."""
     joined = ""
-    """The id of the earlier call with its key, once the scheduler has named it."""
+    """The id of the earlier call with its idempotency key, once the scheduler has named it."""
     check: Check | None = None
-    """Gets its result, and ends it. See `keyed.py`, also for the next three."""
+    """Gets the result and ends the call. See `keyed.py`, also for the next three attributes."""
     compared: ArgumentDependencies = NO_DEPENDENCIES
     """All its futures and files, until its arguments are compared."""
     comparisons: dict[bool, Future[Any]] | None = None
     """The calls that compare its arguments in the group, by whether they are jobs."""
     is_repeated = False
-    """Whether it was made again, because the call with its key, or with that of an input, has not run."""
+    """Whether the call was made again, because the call that it or an input had joined has not run."""
     failures = 0
-    """Counted here only for results of original programs: see `peers/in_program.py`."""
+    """The failed attempts. Only calls to original programs count them: see `peers/in_program.py`."""
     held: list[bytes | Lattice | LargeResult] | None = None
     """Results that came while the call was being cancelled; None if it is not."""
     printed: dict[str, PrintedLines] | None = None
@@ -75,13 +75,13 @@ class OpenCall:
         """A serialized `CallHeader`; empty for a call that was looked up, and not made here."""
         self.arguments = arguments
         self.timeout_s = timeout_s
-        """For the scheduler's reply."""
+        """How long to wait for the scheduler's reply."""
         self.register = register
         """Registers its function or DAG if that is due; None if its name is all that is known."""
         self.sent_at = 0.0
         self.is_accepted = False
         self.context: contextvars.Context | None = None
-        """Where it was made, if its prints are shown."""
+        """The context in which the call was made, if its prints are shown."""
 
     @property
     def is_own(self) -> bool:
@@ -113,9 +113,9 @@ class SentArguments:
         self.is_in_files = call.has_files
         """Whether `message` names the files."""
         self.keys: list[str] = []
-        """Of the values in the store."""
+        """The store keys of the arguments that are in the store."""
         self.needs_program = call.has_files
-        """The same for the latest message that has left. Another thread may be about to send `message`."""
+        """Whether the last sent message names the files. Another thread may be about to send `message`."""
         self.is_freed = False
 
 
@@ -126,7 +126,7 @@ class OpenCalls:
         self.unfinished: dict[Future[Any], OpenCall] = {}
         """All calls that this client has made, also those that wait here."""
         self.sent: dict[str, OpenCall] = {}
-        """By id, or by the name with which they were looked up."""
+        """The calls that the scheduler may have, by id or by the name with which they were looked up."""
 
     def finish(self, call: OpenCall, result: Outcome) -> None:
         """End a call with its result, or let its `check` do so."""

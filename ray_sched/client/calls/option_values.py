@@ -21,7 +21,7 @@ class Values(abc.ABC):
 
     @abc.abstractmethod
     def allows(self, value: Any) -> bool:
-        """The option's default is allowed without this check."""
+        """Return whether a value is allowed. The option's default is allowed without this check."""
 
     def normal(self, value: Any) -> Any:
         """Return an allowed value in the form in which it is kept and compared."""
@@ -45,9 +45,9 @@ class Number(Values):
     advice: str
     is_whole: bool = False
     caps: bool = False
-    """A higher number means `most`."""
+    """If True, a higher number is allowed and counts as `most`."""
     wire_factor: int = 0
-    """If it is not 0, the wire has a whole number that is so many times as high."""
+    """If not 0, the value is multiplied by this factor and sent as a whole number."""
 
     def allows(self, value: Any) -> bool:
         if isinstance(value, bool) or not isinstance(value, int if self.is_whole else (int, float)):
@@ -66,7 +66,7 @@ class Number(Values):
 
 @dataclass(frozen=True)
 class Span(Values):
-    """A number, or a pair of a number and one that is not lower. It is kept as a tuple of one or two."""
+    """A number, or a pair (low, high). It is kept as a tuple of one or two numbers."""
 
     number: Number
     advice: str
@@ -110,7 +110,7 @@ class Time(Values):
         return isinstance(value, datetime) and value.utcoffset() is not None
 
     def normal(self, value: Any) -> Any:
-        """In their own zone, the two moments of a repeated hour are equal."""
+        """Return the time in UTC. In their own zone, the two moments of a repeated hour are equal."""
         return self.from_wire(min(max(value.timestamp(), 1.0), _LAST_S))
 
     def to_wire(self, value: Any) -> Any:
@@ -147,7 +147,10 @@ class Handler(NamedTuple):
 
 
 class Handlers(Values):
-    """A remote function makes a `Handler` of itself. For a Python function see `functions.with_handler`."""
+    """The values of `on_failure`.
+
+    A remote function makes a `Handler` of itself. For a Python function see `functions.with_handler`.
+    """
 
     advice = "give a function that takes the failed job, or the name of a registered one"
 

@@ -1,4 +1,4 @@
-"""The calls of one client: makes the parts, passes events between them, and offers what others use."""
+"""`Calls` builds the objects that handle a client's calls, and passes events between them."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _without_functions(*given: Any) -> Future[Any]:
 
 
 class Calls:
-    """Thread-safe.
+    """The calls of one client. Thread-safe.
 
     Args:
         shows_prints: Show what functions print.
@@ -142,7 +142,7 @@ class Calls:
         return [future for future, call in calls.items() if not call.options.is_delayed]
 
     def close(self, *, ends_group: bool = False) -> None:
-        """End all unfinished calls with NotRunningError. In the group they go on, unless that ends, too."""
+        """Fail all unfinished calls with NotRunningError. They go on in the group, unless `ends_group`."""
         self.leaving.close_streams()
         self.leaving.leave(waits_for_room=False)
         self.large_arguments.close()

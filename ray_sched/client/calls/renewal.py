@@ -1,5 +1,4 @@
-"""What a client does if the scheduler does not know its functions and DAGs any more: the group was started
-anew, without its store.
+"""Registers functions and DAGs again after the group was restarted without its store.
 
 The call that fails is repeated once, after its function or DAG was registered again. All others are
 registered again when they are used next.
@@ -15,7 +14,7 @@ Register = Callable[[], object]
 
 
 class Renewals:
-    """Of one client. Thread-safe. After a fork, they go on from those of the `parent` process."""
+    """What one client has to register again. Thread-safe. After a fork, it continues from `parent`."""
 
     def __init__(self, parent: Renewals | None = None) -> None:
         self.number: int = parent.number if parent else 0
@@ -28,7 +27,7 @@ class Renewals:
         self._lock = threading.Lock()
 
     def begin(self, called_at: float) -> None:
-        """A call that was sent at this time has failed: its function or DAG is unknown."""
+        """Start a renewal: a call sent at `called_at` has failed, because its function or DAG is unknown."""
         with self._lock:
             if self._at < called_at:  # else another call has failed, too
                 self._at = time.monotonic()

@@ -36,17 +36,20 @@ from ray_sched.wire.codec import BATCH_CALLS
 OPTIONS: Final = tuple(options_in(Where.DASK))
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
 AFTER_LOSSES: Final = DEFAULTS.changed({"retries": 3, "retry_on": ()})
-"""The options without `retries`: a task is repeated if its executor or its result is lost."""
+"""The options if the user gives no `retries`: a task is repeated if its executor or result is lost."""
 MAX_OPEN_CALLS: Final = 4096
 REFILL_AT: Final = 0.75
-"""The share of these at which the client goes on. If it made one call for each that ends, the scheduler would
-get producers long before their consumers, and could not hold them back."""
+"""When `MAX_OPEN_CALLS` is reached, the client waits until only this share of them is open.
+
+If it made one call for each that ends, the scheduler would get producers long before their consumers, and
+could not hold them back.
+"""
 MAX_OPEN_BYTES: Final = 1 << 28
-"""Of the arguments of open calls."""
+"""The limit for the arguments of all open calls."""
 SMALL_TASK_BYTES: Final = 1000
 """`call_many` takes no larger arguments."""
 MAX_NAMES: Final = 200
-"""Tasks with further names share one: each name is a function that has to be registered."""
+"""Beyond this many names, tasks share one name, because each name needs a registered function."""
 
 
 def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, Any]) -> Any:
@@ -124,7 +127,7 @@ class _GraphCalls:
         self._progress = progress
         changes: Any = {name: keywords[name] for name in OPTIONS if name in keywords}
         self._options_to_append = DEFAULTS.changed(changes)
-        """For tasks that append to a file. A second attempt would append the same data again."""
+        """The options for tasks that append to a file. A retry would append the same data again."""
         self._options = (DEFAULTS if "retries" in changes else AFTER_LOSSES).changed(changes)
         self._pickler = TaskPickler()
         self._locks = JoinedLocks()
@@ -213,7 +216,7 @@ class _GraphCalls:
             self._add_call(key, task, [*task.futures, *futures.values()])
 
     def _add_call(self, key: Key, task: PickledTask, futures: list[Future[Any]]) -> None:
-        """Add the call for a task to the batch. The calls before it go first, unless they are alike."""
+        """Add the call for a task to the batch. A batch for another function is sent first."""
         if (function := self._function(key, task)) is not self._batch_function:
             self._send_batch()
         if task.locks:

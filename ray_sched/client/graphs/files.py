@@ -16,7 +16,7 @@ from ray_sched.client.graphs import locks
 from ray_sched.runtime import placeholders
 
 _DRIVERS_FOR_PATHS: Final = ("sec2", "stdio", "windows", "direct")
-"""With the others, an HDF5 file is in memory, in a Python object, or in several files."""
+"""The HDF5 drivers for one file on disk. The others use memory, a Python object, or several files."""
 _ONLY_A_COPY: Final = (
     "executors cannot share {} with your program: use a path that all executors have, or persist the data "
     'with the client, and then write it within dask.config.set(scheduler="threads")'
@@ -36,12 +36,12 @@ def closed_afterwards() -> Iterator[None]:
 
 
 def reducer_for(obj: Any) -> Reducer | None:
-    """Return None for the objects of a class that has no open files."""
+    """Return the `Reducer` for an object; None if its class has no open files."""
     return next((each for kind, each in _REDUCERS.items() if locks.is_instance(obj, *kind)), None)
 
 
 def _reduce_manager(manager: Any, names: set[str]) -> Any:
-    """xarray's manager opens its file again whenever that is needed."""
+    """Close a file that xarray writes, and add its lock. The manager reopens the file when needed."""
     if not _is_for_writing(manager):
         return NotImplemented
     names.add(locks.of_file(str(manager._args[0]) if manager._args else repr(manager)))
@@ -61,7 +61,7 @@ def _manager_for_task(kind: Any, state: Any) -> Any:
 
 
 def _reduce_hdf5(item: Any, names: set[str]) -> Any:
-    """Tasks can read a file, group or data set of h5py."""
+    """Pickle a file, group or data set of h5py by its path, so that tasks can read it."""
     file = item.file
     if file.driver not in _DRIVERS_FOR_PATHS or item.name is None:
         raise TypeError(f"executors cannot open {item!r}: give it a name in a file, or read it into an array")
@@ -73,7 +73,10 @@ def _reduce_hdf5(item: Any, names: set[str]) -> Any:
 
 
 def _open_hdf5(path: str, name: str | None, is_written: bool) -> Any:
-    """h5py closes the file when nothing refers to it. If the program may write it, HDF5 has locked it."""
+    """Open an HDF5 object for reading. h5py closes the file when nothing refers to it.
+
+    If the program may write the file, HDF5 has locked it, so locking is turned off here.
+    """
     import h5py
 
     file = h5py.File(path, "r", locking=False if is_written else None)
@@ -81,21 +84,21 @@ def _open_hdf5(path: str, name: str | None, is_written: bool) -> Any:
 
 
 def _reduce_file_object(manager: Any, names: set[str]) -> Any:
-    """xarray has this manager for files in memory, in Python objects and at URLs."""
+    """Refuse writes through xarray's manager for files in memory, in Python objects and at URLs."""
     if _is_for_writing(manager):
         raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
     return NotImplemented
 
 
 def _reduce_netcdf3(file: Any, names: set[str]) -> Any:
-    """xarray's other managers have such a file only if it has no path."""
+    """Refuse a writable netCDF 3 file. xarray's managers pickle one only if it has no path."""
     if file.mode != "r":
         raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
     return NotImplemented
 
 
 def _reduce_zip(store: Any, names: set[str]) -> Any:
-    """Each process would write its own list of the archive's files."""
+    """Refuse a writable ZIP file: each process would write its own list of the archive's files."""
     if getattr(store, "_zmode", getattr(store, "mode", "r")) != "r":
         raise TypeError(_ONLY_A_COPY.format("a ZIP file that is open for writing"))
     return NotImplemented

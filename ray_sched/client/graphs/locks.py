@@ -1,4 +1,4 @@
-"""The locks in a graph. They would lock one process only, so their task's call takes a lock of the group.
+"""Maps the locks in a graph, which would lock only one process, to locks of the group.
 
 | lock in a task | lock of the group |
 | --- | --- |
@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final
 
 _OF_THREADS: Final = {type(threading.Lock()): False, type(threading.RLock()): True}
-"""Each with whether it is reentrant."""
+"""The types of the locks of `threading`, and whether each is reentrant."""
 _XARRAY: Final = "xarray.backends.locks"
 _PROGRAM: Final = uuid.uuid4().hex
 """With the process id and an address, it names an object in the whole group."""
@@ -71,7 +71,7 @@ def _new_lock(is_reentrant: bool) -> Any:
 
 
 def _leaves(arguments: Iterable[Any]) -> Iterator[Any]:
-    """Yield the objects in nested tasks and plain containers."""
+    """Yield the objects in nested tasks and lists, tuples and dictionaries."""
     from dask._task_spec import DataNode, Task
 
     left, seen = [*arguments], set()

@@ -20,7 +20,7 @@ _BARS: Final = (("dask.diagnostics", "ProgressBar"), ("tqdm.dask", "TqdmCallback
 
 
 class _Functions(NamedTuple):
-    """Those of a `dask.callbacks.Callback`. Each may be None."""
+    """The functions of a `dask.callbacks.Callback`. Each may be None."""
 
     start: Any
     start_state: Any
@@ -37,7 +37,7 @@ class GraphProgress:
         self._began = time.monotonic()
         self._waiting, self._finished = {*graph}, set[Key]()
         self._state = {"waiting": self._waiting, "ready": (), "running": (), "finished": self._finished}
-        """As Dask's schedulers give it to callbacks."""
+        """The state in the form that Dask's schedulers give to callbacks."""
         self._callbacks: list[_Functions] = []
         self._bar: Any = None
 

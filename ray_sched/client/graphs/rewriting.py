@@ -28,8 +28,10 @@ def graph_of(collection: Any) -> Graph:
 
 
 def _task_shuffles(expression: Any) -> Graph:
-    """Return tasks that replace the shuffles of data frames on disk. Dask chooses those for every scheduler
-    but its own, and they work only on one machine."""
+    """Return tasks that replace the on-disk shuffles of data frames.
+
+    Dask chooses those shuffles for every scheduler but its own, and they work only on one machine.
+    """
     from dask._task_spec import Alias
 
     shuffles, graph = sys.modules.get("dask.dataframe.dask_expr._shuffle"), Graph()

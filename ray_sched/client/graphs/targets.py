@@ -28,7 +28,7 @@ def is_store(function: Any) -> bool:
 
 
 def checked_store() -> Any:
-    """Return what takes the place of that function on an executor."""
+    """Return the function that replaces Dask's `load_store_chunk` on an executor."""
     return _store
 
 

@@ -40,7 +40,7 @@ def _code_at(index: int) -> Any:
 
 
 def _run(code: Sequence[Any], task: bytes, inputs: Sequence[Any]) -> list[Any]:
-    """`inputs` has the results of the futures within the task, and then those of other tasks."""
+    """Run a task. `inputs` has the results of the futures within it, and then those of other tasks."""
 
     def result_at(place: str) -> Any:
         return inputs[int(place)]
@@ -66,7 +66,10 @@ def _runner(name_and_code: tuple[str, Sequence[Any]]) -> Callable[..., Any]:
 
 
 def _open_shuffle_folder(path: str, store: bytes) -> Any:
-    """Dask would make a missing folder anew, and the result would lack the data of other machines."""
+    """Unpickle the store of a shuffle. Raises FileNotFoundError if its folder cannot be used.
+
+    Dask would make a missing folder anew, and the result would lack the data of other machines.
+    """
     if not os.access(path, os.W_OK):
         raise FileNotFoundError(
             f"Dask shuffles through the program's folder {path}, which this executor cannot use: call "
@@ -79,7 +82,7 @@ def _open_shuffle_folder(path: str, store: bytes) -> Any:
 
 
 class ShuffleFolder:
-    """Its pickle loads as Dask's store for a shuffle on disk, a `partd`."""
+    """A wrapper that unpickles as a `partd`, Dask's store for a shuffle on disk."""
 
     def __init__(self, store: Any) -> None:
         self._store = file = store
@@ -117,7 +120,7 @@ class PickledTask:
     code: list[Any] = field(default_factory=list)
     """The program's functions, classes and modules, which `_code_at` has to find."""
     futures: list[Future[Any]] = field(default_factory=list)
-    """Those within the task. They are the next arguments of its call."""
+    """The futures within the task. They are the next arguments of its call."""
     locks: set[str] = field(default_factory=set)
     """The names of the locks that the task needs."""
     appends: bool = False
@@ -129,7 +132,7 @@ class PickledTask:
 
 
 class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Leaves the program's code out, and notes what else a task needs."""
+    """Pickles tasks without the program's code, and notes what else a task needs."""
 
     def __init__(self) -> None:
         self._file = io.BytesIO()

@@ -1,1 +1,1 @@
-"""Calls from their messages to the results in their futures. `calls/owner.py` connects the parts."""
+"""Sends calls, and puts their results into their futures. `calls/owner.py` connects the parts."""

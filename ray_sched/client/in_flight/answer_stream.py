@@ -24,13 +24,13 @@ from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.message_types import CONFIRMATION
 
 CONFIRM_S: Final = 1.0
-"""While calls are open, a confirmation is sent this often..."""
+"""While calls are open, a confirmation is sent this often."""
 CONFIRM_BYTES: Final = 1 << 22
-"""...and after so many bytes."""
+"""A confirmation is also sent after this many bytes."""
 CHECK_S: Final = 10.0
 """While calls are open, the scheduler must answer a request in this time; then the next one is sent."""
 SILENT_S: Final = 60.0
-"""If it misses all answers for this time, which is enough for a restart, the calls end with an error."""
+"""If the scheduler is silent for this time, the open calls fail. It is long enough for a restart."""
 
 
 class OpenMap(Protocol):
@@ -38,7 +38,7 @@ class OpenMap(Protocol):
 
 
 class AnswerStream:
-    """Thread-safe, but only one thread at a time may call `take`.
+    """A client's stream of answers. Thread-safe, but only one thread at a time may call `take`.
 
     Args:
         caller: The client's id.
@@ -58,9 +58,9 @@ class AnswerStream:
         presence: Presence | None = None,
     ) -> None:
         self.maps: WeakValueDictionary[int, OpenMap] = WeakValueDictionary()
-        """Those of this client, by their ids. Each confirmation says how far they are."""
+        """This client's maps, by their ids. Each confirmation reports their progress."""
         self.changes = 0
-        """Grows with each message and each new stream, before any call hears of it."""
+        """Grows with each message and each new stream, before any call is updated."""
         self._presence = presence
         self._connection = connection
         self._caller = caller
@@ -69,13 +69,15 @@ class AnswerStream:
         self._on_silent = on_silent
         self._id = 0
         self._streams: dict[int, Incoming] = {0: Incoming()}
-        """Earlier ones, too: their last messages may come late."""
+        """The current stream and earlier ones, whose last messages may come late."""
         self._unconfirmed_bytes = 0
         self._is_planned = threading.Lock()
         self._next_check = 0.0
         self._missed = 0
-        """How many answers in a row the scheduler has missed. The time alone proves nothing: this process may
-        have been suspended."""
+        """How many checks in a row the scheduler has not answered.
+
+        The time alone proves nothing, because this process may have been suspended.
+        """
 
     def on_sent(self, now: float) -> None:
         if now >= self._next_check:
@@ -153,8 +155,7 @@ class AnswerStream:
                 self.check_scheduler(time.monotonic())
 
     def check_scheduler(self, now: float) -> None:
-        """Find out whether the scheduler replies, and report this program, unless that was done a short time
-        ago."""
+        """Check that the scheduler replies, and report this program. This happens once in `CHECK_S`."""
         if now < self._next_check:
             return
         self._next_check = now + CHECK_S

@@ -29,16 +29,18 @@ from ray_sched.wire.codec import BATCH_BYTES, BATCH_CALLS, OK, parse
 from ray_sched.wire.message_types import SUBMIT
 
 ALONE: Final = 3
-"""So many calls without a result are never delayed."""
+"""Calls are never delayed while at most this many are in flight."""
 WAIT_S: Final = 0.001
 MAX_UNACCEPTED: Final = 10_000
 SLOWED_S: Final = 0.01
-"""The longest wait of a call for that reason. Its thread may have a lock that the receiving thread needs."""
+"""How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
 
 
 class Batches:
-    """Thread-safe. `on_refused` gets a call and the reply to it, or the reason why there is none.
+    """Collects calls into messages. Thread-safe.
+
+    `on_refused` gets a call and the reply to it, or the reason why there is none.
 
     `is_for_server`: the caller's event loop never blocks. Then calls wait for its next turn, and no longer.
     """

@@ -22,25 +22,28 @@ from ray_sched.wire.codec import parse
 from ray_sched.wire.message_types import CANCELLATION, LOOKUP, SET_LIMIT
 
 MAX_NAMES: Final = 1000
-"""Ids in one request. The scheduler does nothing else while it looks them up."""
+"""The most ids in one request. The scheduler does nothing else while it looks them up."""
 REPLY_S: Final = 5.0
-"""For requests that no thread waits for."""
+"""The time-out of requests that no thread waits for."""
 
 
 class Events(NamedTuple):
-    """What a channel tells its owner."""
+    """The callbacks from a channel to its owner."""
 
     on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None]
     """Gets a call and the reply to it, or the reason why there is none."""
     on_stored: Callable[[OpenCall, str], None]
-    """Gets an accepted call, and the key at which its result will be stored without an answer."""
+    """Gets an accepted call, and the store key at which its result will be stored without an answer."""
     on_new_stream: Callable[[], None]
-    """Answers may have been lost for good."""
+    """Is called when answers may have been lost for good."""
 
 
 class Channel:
-    """Thread-safe. With `reports`, the scheduler gets to know whether this program still runs. For
-    `is_for_server` see `Batches`."""
+    """Sends a client's requests about calls. Thread-safe.
+
+    With `reports`, it reports to the scheduler that this program still runs. For `is_for_server` see
+    `Batches`.
+    """
 
     def __init__(
         self, connection: Connection, table: OpenCalls, events: Events, program: str, *, reports: bool,
@@ -73,7 +76,7 @@ class Channel:
         self.answers.on_sent(now)
 
     def confirm(self, wait_s: float = 0.0) -> None:
-        """As `AnswerStream.confirm`."""
+        """Confirm the answers that have come: see `AnswerStream.confirm`."""
         self.answers.confirm(wait_s)
 
     def can_cancel(self) -> bool:
@@ -97,7 +100,7 @@ class Channel:
         return parse(cb.GenericResponse, reply[0]).success
 
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
-        """Return the state of a call in the scheduler's table, by its id or key; "" if it is not there.
+        """Return the state of a call by its id or idempotency key; "" if the scheduler does not have it.
 
         With `watch`, its result is sent to this client. Raises TimedOutError, NotRunningError.
         """
@@ -123,7 +126,7 @@ class Channel:
         self._ask(pb.Lookup(names=names, caller=self.caller, reply_to=self.reply_to, resumes=True), on_reply)
 
     def look_up(self, names: Sequence[str], on_reply: OnReply) -> None:
-        """The same, but only for their states."""
+        """Ask for the states of calls, without their results. Raises NotRunningError."""
         self._ask(pb.Lookup(names=names), on_reply)
 
     def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:

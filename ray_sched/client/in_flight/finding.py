@@ -1,4 +1,4 @@
-"""Finds calls that the scheduler has: by their ids or keys, as jobs, and again after its restart."""
+"""Finds calls that the scheduler has: by id or idempotency key, as jobs, and after its restart."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class WhenMade(NamedTuple):
 
 
 class Finder:
-    """Thread-safe."""
+    """Makes futures for calls that the scheduler has already. Thread-safe."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Finder:
         self._large_results = large_results
 
     def find(self, name: str, timeout_s: float, *, ended_only: bool = False) -> Future[Any]:
-        """Return the future of a call by its id or key, also of another program's.
+        """Return the future of any program's call, by its id or idempotency key.
 
         Raises KeyMissingError, TimedOutError, KvsError.
         """
@@ -173,7 +173,7 @@ class Finder:
     # --- after a restart ---
 
     def resume_all(self) -> None:
-        """The scheduler has restarted, or has given up answers: ask it again for the results of all calls."""
+        """Ask again for the results of all calls, after the scheduler has restarted or dropped answers."""
         self._channel.batches.send()
         names = [*self._table.sent, *self._large_results.held]
         for start in range(0, len(names), MAX_NAMES):
@@ -181,7 +181,7 @@ class Finder:
 
     def _resume(self, names: Sequence[str]) -> None:
         sent = self._table.sent
-        # Those that are not accepted yet may be on their way behind this request.
+        # Calls that are not accepted yet may be on their way behind this request.
         calls = {name: (call, call.is_accepted, call.sent_at) for name in names if (call := sent.get(name))}
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:

@@ -27,7 +27,7 @@ ENDING_S: Final = 2.0
 
 
 class Futures:
-    """Thread-safe."""
+    """The operations behind the methods of a client's futures. Thread-safe."""
 
     def __init__(
         self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
@@ -55,7 +55,7 @@ class Futures:
         return self._channel.state_of(id, timeout_s) not in ("", DONE)
 
     def stays_open(self, timeout_s: float, id: str) -> bool:
-        """For `Future.stays_open`."""
+        """Return whether a call is still open after `ENDING_S`. This implements `Future.stays_open`."""
         until = time.monotonic() + ENDING_S
         while (is_open := self.is_open(id, timeout_s)) and time.monotonic() < until:
             time.sleep(PAUSE_S)

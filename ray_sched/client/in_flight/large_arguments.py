@@ -1,4 +1,4 @@
-"""A program's part in the table of large arguments (`core/owner/given.py`): it moves and frees them.
+"""Moves and frees a program's large arguments. `core/owner/given.py` is the scheduler's side.
 
 | place | when |
 | --- | --- |
@@ -45,13 +45,13 @@ AVOID_S: Final = 30.0
 
 
 class LargeArguments:
-    """Thread-safe."""
+    """The large arguments of one client's calls. Thread-safe."""
 
     def __init__(
         self, connection: Connection, kvs: KvsClient, peer: Peer, channel: Channel, files: ArgumentFiles
     ) -> None:
         self.held: dict[str, SentArguments] = {}
-        """By the ids of calls that have ended, and that run again if their large results are lost."""
+        """By id, the arguments of ended calls that run again if their large results are lost."""
         self._connection = connection
         self._kvs = kvs
         self._peer = peer
@@ -85,7 +85,8 @@ class LargeArguments:
     def leave(self, calls: list[OpenCall]) -> list[SentArguments]:
         """Use no further files, and return the arguments that have to move before the program ends.
 
-        These are those of the open `calls`. If one has inputs, calls that have ended may have to run again.
+        These are the arguments of the open `calls`. If one of these calls has inputs, the `held` arguments
+        move too, because calls that have ended may have to run again.
         """
         self._is_leaving = True
         self._files.stop_using()
@@ -104,7 +105,10 @@ class LargeArguments:
             large.needs_program = False
 
     def replace_soon(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
-        """As `replace`, for the thread that receives. `on_refused` gets errors, too."""
+        """Run `replace` in another thread, so that the receiving one goes on.
+
+        `on_refused` also gets errors.
+        """
 
         def replace() -> None:
             try:
@@ -121,7 +125,10 @@ class LargeArguments:
             self._connection.call_later(0.0, partial(self._unless_moving, function))
 
     def _unless_moving(self, function: Callable[[], None]) -> None:
-        """The thread that has the lock may be waiting for a reply, which only this one can receive."""
+        """Call a function once `_moving` is free, without blocking.
+
+        The thread that holds the lock may be waiting for a reply, which only this thread can receive.
+        """
         if not self._moving.acquire(blocking=False):
             self._connection.call_later(0.05, partial(self._unless_moving, function))
             return
@@ -183,7 +190,7 @@ class LargeArguments:
                 self._kvs.remove_future(large.keys.pop())
 
     def hold(self, call: OpenCall) -> None:
-        """A call has ended with a large result. Keep its files until the scheduler frees them."""
+        """Keep the files of a call that has ended with a large result, until the scheduler frees them."""
         large = call.large
         if large is None or not (call.options.retries and self._peer.frees_files):
             return
@@ -191,13 +198,13 @@ class LargeArguments:
             self.held[large.id] = large
 
     def free(self, id: str, call: OpenCall | None) -> None:
-        """The scheduler has no further use for the files of a call, which may still be open here."""
+        """Free the files of a call, because the scheduler no longer needs them. It may still be open here."""
         self.held.pop(id, None)
         if call is not None and call.large is not None:
             call.large.is_freed = True
 
     def check_held(self) -> None:
-        """Answers may have been lost: free the files of the calls that the scheduler no longer has."""
+        """Free the files of the calls that the scheduler no longer has. Use it after answers were lost."""
         ids = [*self.held]
         for start in range(0, len(ids), MAX_NAMES):
             some = ids[start : start + MAX_NAMES]

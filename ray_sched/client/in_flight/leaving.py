@@ -20,7 +20,7 @@ FOR_EVER_S: Final = 1e9
 
 
 class Leaving:
-    """`before_exit` is called at a normal end of the program, and may still make calls."""
+    """Hands calls over to the scheduler. `before_exit` runs at a normal exit, and may still make calls."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Leaving:
     ) -> None:
         self.is_planned = False
         self.has_left = False
-        """Whether the program's end has come. Nothing would wait for a further call to be accepted."""
+        """Whether the program is exiting. Nothing would then wait for a further call to be accepted."""
         self._connection = connection
         self._table = table
         self._channel = channel
@@ -62,7 +62,7 @@ class Leaving:
         self.has_left = True
 
     def _wait_for_unsent(self) -> bool:
-        """Send the calls that wait here for their arguments. Returns whether some do so again."""
+        """Send the calls that wait here for their inputs. Return whether some are waiting again."""
         for call in [*self._table.unfinished.values()]:
             while not call.sent_at and not call.future.done(PAUSE_S):
                 pass

@@ -35,8 +35,11 @@ _ORDERS: Final = answer_forms.KEEP, answer_forms.RESEND, answer_forms.FREE
 
 
 class AnswerReader:
-    """Thread-safe. `retry` gets a call and an error that only the store has seen. It returns whether it
-    makes the call again."""
+    """Handles the answers for a client's calls. Thread-safe.
+
+    `retry` gets a call and an error that went to the store without passing a scheduler. It returns whether it
+    makes the call again.
+    """
 
     def __init__(
         self,
@@ -101,8 +104,10 @@ class AnswerReader:
             results.popleft()
 
     def _on_answer_without_call(self, id: str, answer: bytes) -> list[Answer]:
-        """Take an answer for a block, or for a call that has ended. Return the answers of those items that
-        are calls of their own."""
+        """Handle an answer for a block, or for a call that has ended.
+
+        Returns the answers of the items that are calls of their own.
+        """
         if (found := block_with(id, self._table)) is not None:
             block, position = found
             if block.outcomes[position] is None or blocks.is_block(answer):
@@ -151,7 +156,7 @@ class AnswerReader:
                 self._channel.cancel([large.id], pb.Cancellation.WAITING, large.timeout_s)
 
     def wait_for_key(self, call: OpenCall, key: str) -> None:
-        """End a call when the store has a value at this key."""
+        """End a call when the store has a value at this store key."""
         id = call.future.id
 
         def is_wanted() -> bool:
@@ -171,7 +176,7 @@ class AnswerReader:
         self._stored.wait_for(key, is_wanted, on_read)
 
     def deliver(self, call: OpenCall, result: bytes | Lattice | LargeResult) -> None:
-        """End a call with a result, unless that says that it has to be made again."""
+        """End a call with a result, unless the result is an error after which the call is made again."""
         if (held := call.held) is not None:
             held.append(result)
         elif not isinstance(result, LargeResult):

@@ -36,13 +36,19 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import RETRY_AFTER_MS, parse
 
 EARLY_S: Final = 0.05
-"""A call may reach the scheduler before its input. Then it is sent again after this time..."""
+"""The pause before a call is sent again that has reached the scheduler before its input."""
 EARLY_REFUSALS: Final = 4
-"""...so often if the input is another client's. After that, it waits here: that may be in another group."""
+"""How often a call is sent again if its missing input is another client's.
+
+After that, the call waits in the program, because the input may be in another group.
+"""
 
 
 class Sender:
-    """Thread-safe. `on_advice` gets a refused call that it has to send in another form."""
+    """Sends calls, and handles their refusals. Thread-safe.
+
+    `on_advice` gets a refused call, and has to send it in another form.
+    """
 
     def __init__(
         self,
@@ -115,8 +121,11 @@ class Sender:
         self.send(call)
 
     def _hand_over(self, call: OpenCall) -> None:
-        """Leave a call to the scheduler. Its future gets the id that leads to the result: that of an earlier
-        call, if it has the same key. Raises NotRunningError."""
+        """Leave a call to the scheduler. Raises NotRunningError.
+
+        The call's future gets the id under which the result can be found. That is the id of an earlier call
+        if both have the same idempotency key.
+        """
         token = object()
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
@@ -155,7 +164,7 @@ class Sender:
             self._connection.call_later(CONFIRM_S, on_timer)
 
     def offer_again(self) -> None:
-        """The scheduler may have restarted: send the jobs again that have no reply. It knows their ids."""
+        """Send the jobs without a reply again, after a possible restart. The scheduler ignores known ids."""
         for call in [*self._offers]:
             if call.options.detached:
                 self.send_again(call)
@@ -163,7 +172,7 @@ class Sender:
     # --- sending again ---
 
     def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
-        """The scheduler has refused a call, or has not replied."""
+        """Handle a refusal or a missing reply: send the call again, or fail it."""
         if self._table.sent.get(call.future.id) is not call:
             return
         if isinstance(reply, TimedOutError) and _was_resumed(call):
@@ -220,8 +229,11 @@ class Sender:
         return source is not None and (not source.is_accepted or source.sent_at > call.sent_at)
 
     def repeat_with_own_inputs(self, call: OpenCall) -> bool:
-        """Make a call again that has failed with an input, if it had a stand-in for that. The stand-in fails
-        with the call that has the key, whereas the input then runs itself. Return whether it is made."""
+        """Repeat a call that has failed with an input for which it had a stand-in. Return whether it is.
+
+        A stand-in fails when the first call with the idempotency key fails. The real input then runs itself,
+        and may succeed.
+        """
         needs = call.dependencies
         sources = filter(None, map(self._table.unfinished.get, needs.futures.values()))
         if not needs.stand_ins and not any(each.is_repeated for each in sources):
@@ -235,7 +247,10 @@ class Sender:
         self.send_later(call, 0.0, is_new=True)
 
     def send_again(self, call: OpenCall) -> None:
-        """Send a call now that the scheduler may have: it accepts an id, and a key, only once."""
+        """Send a call again now.
+
+        This is safe: the scheduler accepts an id or an idempotency key only once.
+        """
         try:
             self.send(call)
             self._channel.batches.send()  # before any confirmation, after which it would forget the id
@@ -262,8 +277,10 @@ class Sender:
         self._connection.call_later(delay_s, send)
 
     def renew(self, call: OpenCall, *, is_new: bool) -> bool:
-        """Register the call's function or DAG again, and then send the call. Return False if that is not
-        possible."""
+        """Register the call's function or DAG again, then send the call.
+
+        Return False if that is impossible.
+        """
         register = call.register
         if register is None and call.is_own:
             register = self._renewals.by_name.get(header_of(call.header).name)

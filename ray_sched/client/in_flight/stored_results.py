@@ -1,7 +1,7 @@
 """Results that a client reads from the key-value store.
 
 Kept results are there after they have left the scheduler's table. And original executors, or any executors
-behind an original scheduler, store a result without telling anybody.
+behind an original scheduler, store a result without sending an answer.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ class StoredResults:
         self._kvs = kvs
 
     def read(self, key: str) -> Lattice:
-        """Raises KvsError, TimedOutError."""
+        """Return the result at a store key. Raises KvsError, TimedOutError."""
         lattice = self._kvs.get(key)
         if lattice is None:
             raise KvsError(f"the result was stored at key {key!r}, which is no longer there")
         return lattice
 
     def kept(self, name: str) -> Lattice | None:
-        """Return the kept result of a call by its id or key. Raises KvsError, TimedOutError."""
+        """Return the kept result of a call by its id or idempotency key. Raises KvsError, TimedOutError."""
         places = [RESULTS + name, ONCE + name, name]
         found = self._kvs.get_many(places)
         lattice = next((found[place] for place in places if found[place] is not None), None)
@@ -53,7 +53,7 @@ class StoredResults:
         deliver: Callable[[Lattice | KvsError], None],
         pause_s: float = FIRST_POLL_S,
     ) -> None:
-        """Deliver the value of a key as soon as it has one, for as long as it is wanted."""
+        """Deliver the value of a store key as soon as it has one, for as long as it is wanted."""
         sent_at = time.monotonic()
 
         def on_read(read: concurrent.futures.Future[Lattice | None]) -> None:

@@ -18,7 +18,7 @@ class Contact:
     kvs: KvsClient
     peer: Peer
     open_ip: str = ""
-    """The address of this machine, if it and the executors can connect to each other without keys."""
+    """The address of this machine, if it and the executors can connect to each other without access keys."""
     is_program: bool = False
     """Whether the calls are this program's own. On an executor or in an actor, they belong to others."""
     again: Callable[[float], Contact] | None = None
@@ -32,7 +32,7 @@ class Contact:
 
     @contextlib.contextmanager
     def reopened(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:
-        """As `reopen`, for a `with` block."""
+        """Open another contact with the same group, for a `with` block."""
         other = self.reopen(timeout_s)
         with contextlib.closing(other.kvs), contextlib.closing(other.connection):
             yield other.connection, other.kvs

@@ -1,7 +1,7 @@
 """What a program does in the scheduler's place: it waits for the inputs of calls, and retries calls.
 
 Original executors read no inputs, so their calls are sent with the values. They store a result without
-telling anybody, so no scheduler sees their errors. They may also join a group after a client connects.
+sending an answer, so no scheduler sees their errors. They may also join a group after a client connects.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def send_with_values(
 
 
 def send_values_instead(call: OpenCall, table: OpenCalls, send: Callable[[OpenCall, Given], None]) -> None:
-    """As `send_with_values`, for a call that the scheduler has refused with its futures."""
+    """Send a call with the results of its futures, after the scheduler has refused the futures."""
     given, header = parse_given(call.header, call.arguments), pb.CallHeader.FromString(call.header)
     if isinstance(given, cb.DagCall) and header.HasField("continuation"):
         given.continuation.CopyFrom(header.continuation)
@@ -67,7 +67,7 @@ def send_values_instead(call: OpenCall, table: OpenCalls, send: Callable[[OpenCa
 
 
 def wait_unless_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
-    """Let a job wait here, and get the values, unless its open and large inputs are jobs."""
+    """Make a job wait in the program for its inputs, unless each is a job or has its result here."""
     for name, future in needs.futures.items():
         call = sent.get(name)
         is_found_job = call and not call.is_own and program_of(name).endswith(DETACHED)  # by `Client.future`
@@ -95,7 +95,7 @@ def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool
 
 
 def retry(sender: Sender, call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
-    """Make a call again after an error that no scheduler has seen, if it may be. Return whether it is."""
+    """Retry a call after an error that no scheduler has seen, if allowed. Return whether it is retried."""
     has_own_key = call.future.key not in (None, call.future.id)  # it would keep this error
     if has_own_key or not may_retry(call, value, refused):
         return False

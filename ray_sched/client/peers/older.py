@@ -26,10 +26,13 @@ from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, HAS_JOBS
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
-"""The client retries by itself. An original scheduler has no queue to order, and keeps every result."""
+"""The options that work with an original scheduler.
+
+The client retries by itself. The scheduler has no queue to order, and keeps every result.
+"""
 FIRST_OPTIONS: Final = (*ORIGINAL_OPTIONS, "time_limit_s", "key", "executor")
 JOB_OPTIONS: Final = (*FIRST_OPTIONS, "delay_s", "at", "limit", "lock")
-"""Those of the groups that do not name their options."""
+"""The options of the groups with jobs that do not announce their options."""
 
 _ORIGINAL_LACKS: Final = {
     Feature.APPS: "has no apps: use `ray-sched up`",
@@ -57,7 +60,7 @@ def peer_of(about: str) -> Peer:
 
 
 def own_peer(*, is_durable: bool = False) -> Peer:
-    """Return the peer for an actor of a group. It starts before any executor, and original ones may come."""
+    """Return the peer for an actor of a group. It starts before any executor, so originals may join."""
     return MixedPeer(is_durable=is_durable)
 
 
@@ -174,20 +177,20 @@ class OriginalChannel(Channel):
         return ""
 
     def work_of(self, name: str, timeout_s: float) -> None:
-        """It knows no progress."""
+        """Return None: an original scheduler tracks no progress."""
 
     def keep_in_touch(self) -> None:
-        """It knows no programs."""
+        """Do nothing: an original scheduler tracks no programs."""
 
     def say_goodbye(self) -> None:
-        """It knows no programs."""
+        """Do nothing: an original scheduler tracks no programs."""
 
 
 class _NoAnswers(AnswerStream):
     """Only checks that the scheduler still replies."""
 
     def confirm(self, wait_s: float = 0.0) -> None:
-        """A confirmation would crash an original scheduler."""
+        """Do nothing: a confirmation would crash an original scheduler."""
 
 
 class OriginalPeer(Peer):

@@ -17,12 +17,14 @@ from ray_sched.runtime.remote_errors import title
 from ray_sched.wire.codec import WANTS_REASON
 
 FAR_STAY_BYTES: Final = 1 << 20
-"""A program on another machine gets smaller results at once, unless their calls have inputs: to fetch each of
-them would take a round trip."""
+"""A program on another machine gets smaller results at once, unless their calls have inputs.
+
+Fetching each of them would take a round trip.
+"""
 
 
 class Feature(enum.Enum):
-    """What not every scheduler has."""
+    """A feature that not every scheduler has."""
 
     APPS = enum.auto()
     JOBS = enum.auto()
@@ -46,9 +48,9 @@ class Peer:
     splits_code = True
     """Whether all executors load a function from several parts, or from a call's header."""
     takes_aliases = True
-    """Whether it finds inputs whose names are not their ids."""
+    """Whether the scheduler finds inputs whose names are not their ids."""
     takes_blocks = False
-    """Whether it takes the items of a map in blocks."""
+    """Whether the scheduler takes the items of a map in blocks."""
 
     def __init__(
         self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
@@ -61,19 +63,19 @@ class Peer:
     # --- refusing what it lacks ---
 
     def why_not(self, feature: Feature) -> str:
-        """Return why it lacks a feature, and what to do; "" if it has it."""
+        """Return why the scheduler lacks a feature, and what to do; "" if it has the feature."""
         return ""
 
     def has(self, feature: Feature) -> bool:
         return not self.why_not(feature)
 
     def require(self, feature: Feature, what: str = "", error: type[RaySchedError] = BadMessageError) -> None:
-        """Raise `error` unless it has a feature. `what` names the call, function or DAG that needs it."""
+        """Raise `error` if the scheduler lacks a feature. `what` names the call, function or DAG."""
         if reason := self.why_not(feature):
             raise error(f"{what}: {reason}" if what else reason)
 
     def check_options(self, name: str, options: Options) -> None:
-        """Raise BadMessageError if it would ignore an option of a call."""
+        """Raise BadMessageError if the scheduler would ignore an option of a call."""
         if unknown := [each for each in options.chosen() if each not in self._options]:
             raise BadMessageError(f"{title(name)!r}: {self._why_not_options(' or '.join(unknown))}")
 
@@ -87,11 +89,11 @@ class Peer:
         return [body, WANTS_REASON]
 
     def needs_archive_in_store(self, name: str) -> bool:
-        """Return whether the function with this name is no function, and must not be registered as one."""
+        """Return whether this name is a source archive that must be written straight to the store."""
         return False
 
     def takes_body_from_store(self) -> bool:
-        """Return whether the message that registers a function may name a key in place of the body."""
+        """Return whether the message that registers a function may name a store key in place of the body."""
         return True
 
     def owner_of_dags(self, program: str) -> str:
@@ -113,11 +115,11 @@ class Peer:
         return open_ip
 
     def result_key(self, id: str) -> str | None:
-        """Return the key of a call's result if the caller names none. None: the result comes in an answer."""
+        """Return the default store key of a call's result; None if the result comes in an answer."""
         return None
 
     def result_keys(self, ids: Sequence[str]) -> Sequence[str | None]:
-        """As `result_key`, for many calls."""
+        """Return the `result_key` of each of many calls."""
         return [None] * len(ids)
 
     def send_with_futures(
@@ -129,4 +131,4 @@ class Peer:
         send(call, given)
 
     def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
-        """Is called before a call is enqueued."""
+        """Prepare a call before it is enqueued. Only older groups need this."""

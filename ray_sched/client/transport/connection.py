@@ -73,13 +73,16 @@ class _CallbackState(threading.local):
 
 
 class Connection:
-    """A connection to a scheduler. Thread-safe. Callbacks run in the thread that receives, and must not
-    block."""
+    """A connection to a scheduler. Thread-safe.
+
+    Callbacks run in the thread that receives, and must not block.
+    """
 
     def __init__(self, host: str, local_ip: str, keys: Keys | None = None, relay_port: int = 0) -> None:
         """Receive results at `local_ip`, or through the relay at `relay_port`.
 
-        Raises ConfigError if `local_ip` is not an address of this machine, NotRunningError if `host` is none.
+        Raises ConfigError if `local_ip` is not an address of this machine, and NotRunningError if `host` is
+        not an address.
         """
         self.host = f"{host}:{relay_port}" if relay_port else host
         """The scheduler's address, as `connect` takes it."""
@@ -233,16 +236,17 @@ class Connection:
         return replied.done()
 
     def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]:
-        """Let the relay receive the store's answers, and return the addresses for them: for values, and for
-        those of the routing tier. See `Link.on_store_answer`."""
+        """Receive the store's answers through the relay: see `Link.on_store_answer`.
+
+        Returns two reply addresses: one for values, and one for answers of the routing tier.
+        """
         assert self._link is not None
         self._link.on_store_answer = on_answer
         _, values, routing = self._link.addresses
         return values, routing
 
     def send_to_store(self, address: str, message: bytes) -> bool:
-        """Send a message to a server of the key-value store through the relay. Returns False if there is no
-        connection."""
+        """Send a message to a server of the store through the relay. Return False without a connection."""
         assert self._link is not None
         with self._lock:
             if self._closed or not self._link.send(address.encode(), [message]):
@@ -267,8 +271,10 @@ class Connection:
         on_message: Callable[[str, bytes], None],
         on_failure: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """Call `on_message` with the two parts of each further message to `reply_to`, and `on_failure` if an
-        error closes the connection."""
+        """Call `on_message` with the two parts of each further message to `reply_to`.
+
+        `on_failure` is called if an error closes the connection.
+        """
         self._subscribers.append(_Subscriber(on_message, on_failure))
 
     def is_in_callback(self) -> bool:
@@ -299,8 +305,7 @@ class Connection:
 
     @contextlib.contextmanager
     def received_by(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-        """Let this thread's event loop receive meanwhile. That saves a switch between threads for each
-        result."""
+        """Let this thread's event loop receive within the block. That saves a thread switch per result."""
         assert self._own_epoll is not None
         timer: asyncio.TimerHandle
 
@@ -390,7 +395,7 @@ class Connection:
             state.is_in_callback = is_nested
 
     def _deliver_results(self) -> None:
-        """One thread delivers them, in order."""
+        """Pass the results to the subscribers, in order. Only one thread at a time does so."""
         while self._results_read and self._delivering.acquire(blocking=False):
             try:
                 while self._results_read:

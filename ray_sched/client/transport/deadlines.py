@@ -1,4 +1,4 @@
-"""When does a client give up a request? Only after silence: a busy scheduler is not a dead one.
+"""Times out a request only after silence, so that a busy scheduler is not taken for a dead one.
 
 The time of a request begins again at each of these signs of life:
 
@@ -26,7 +26,10 @@ class _Timed(Protocol):
 
 
 class Deadlines:
-    """Not thread-safe. `requests` has the requests without a reply by number, the earliest first."""
+    """The deadlines of requests. Not thread-safe.
+
+    `requests` has the requests without a reply by number, the earliest first.
+    """
 
     def __init__(self, requests: Mapping[int, _Timed]) -> None:
         self._requests = requests

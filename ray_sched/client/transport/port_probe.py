@@ -20,8 +20,10 @@ GREETING: Final = b"\xff"
 PROBE_S: Final = 1.0
 """Time for the greeting. It is used up only if something listens that does not greet."""
 DIRECT_S: Final = 0.2
-"""How much later than the relay the scheduler's own port may greet, besides the time that the network takes.
-It is used up only if a firewall drops the packets to that port."""
+"""How much later than the relay the scheduler's own port may greet, on top of the network's delay.
+
+This time is used up only if a firewall drops the packets to that port.
+"""
 PROBE_PAUSE_S: Final = 4.0
 """The pause after a probe that has used up its time, as when the scheduler's machine is off."""
 
@@ -30,8 +32,11 @@ _down: dict[str, float] = {}
 
 
 def find_ports(host: str) -> str:
-    """Return what to connect to: `host`, or `HOST:PORT` for a scheduler on high ports (see `wire/ports.py`),
-    or for its relay if nothing else can be reached."""
+    """Return the address to connect to.
+
+    It is `host` for the classic ports, and `HOST:PORT` for a scheduler on high ports (see `wire/ports.py`).
+    If only the relay can be reached, it is the relay's `HOST:PORT`.
+    """
     if ":" in host:
         return host
     return _probe(_schedulers(host), _relays(host)) or host
@@ -71,8 +76,7 @@ def _is_there(host: str) -> bool:
 
 
 def listening(host: str) -> str:
-    """Return the address of the scheduler on a host, with its port if that is a high one; "" if there is
-    none."""
+    """Return the address of a host's scheduler, with the port if it is a high one; "" if there is none."""
     return _probe(_schedulers(host), {})
 
 

@@ -16,7 +16,7 @@ _REASONS: Final[dict[int, str]] = {
     cb.NO_RESOURCES: "no executor can take it now: try again later, or start more executors",
     cb.DAG_ALREADY_EXISTS: "a DAG of that name exists: delete it first",
 }
-"""For original schedulers, which send a code without a reason."""
+"""The reasons for the error codes of original schedulers, which send none."""
 
 
 """In the names of functions and DAGs without a public name."""

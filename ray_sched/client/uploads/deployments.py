@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 POLL_S: Final = 0.05
 OUTAGE_S: Final = 120.0
-"""A deployment waits so long for a group that does not answer. Its actors may be restarting."""
+"""How long a deployment waits for a group that does not answer. Its actors may be restarting."""
 REPLY_S: Final = 5.0
 """After this time, a request that may be repeated is sent again."""
 
@@ -49,9 +49,9 @@ class Release:
     functions: tuple[str, ...]
     """The names of its functions, while it serves or drains."""
     variables: tuple[str, ...]
-    """The names of its variables of the environment."""
+    """The names of its environment variables."""
     copy_of: int | None
-    """The release to which a rollback went with this one."""
+    """If a rollback has made this release: the number of the release that it copies."""
     error: str
     """Why it has failed. For a release that serves: why its latest executor did not get ready."""
 
@@ -72,7 +72,7 @@ def release_in(message: AppRelease) -> Release:
 
 
 class Deployments(Session):
-    """Base class of `Client`."""
+    """The base class of `Client` with the methods for apps."""
 
     def deploy(
         self,

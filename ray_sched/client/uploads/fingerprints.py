@@ -1,6 +1,7 @@
 """Fingerprints of functions and arguments: hashes that stay the same when a program runs again.
 
-Calls with the same `key` run only once if both fingerprints are equal. Comments and line numbers may change.
+Calls with the same idempotency key run only once if both fingerprints are equal. Comments and line numbers
+may change.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ def fingerprint_of(captured: Captured) -> str:
 
 
 class ArgumentHash(NamedTuple):
-    """Both are empty for an argument with a future whose result is not known."""
+    """The two hashes of an argument. Both are empty if it has a future whose result is not known."""
 
     full: str
     """Includes the code and the values that functions and classes in the argument refer to."""
     short: str
-    """As executors compute it."""
+    """The hash in the form in which executors compute it."""
 
 
 def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None = None) -> list[ArgumentHash]:

@@ -33,5 +33,5 @@ class Forwarder:
             return client.function(self.name)(*args, **keywords).result()
 
     def body(self) -> bytes:
-        """Return it as the body of a registered function."""
+        """Return this object as the body of a registered function."""
         return cb.Value(body=pickle.dumps(self, 4)).SerializeToString()

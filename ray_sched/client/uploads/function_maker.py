@@ -54,7 +54,7 @@ class Decorator(Protocol):
 
 
 class BatchDecorator(Protocol):
-    """The same with `batch_size`: callers give and get one item of each list."""
+    """What `Client.function` returns with `batch_size`: callers give and get one item of each list."""
 
     @overload
     def __call__(self, function: Callable[[list[T], list[U]], Results[R]], /) -> RemoteFunction[..., R]: ...

@@ -38,7 +38,7 @@ Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
 CALLS_WITH_BODY: Final = 10
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
-"""The same for the data that these functions refer to. The latest function is always kept."""
+"""The limit for the data that the kept functions refer to. The latest function is always kept."""
 
 
 class Snapshot:
@@ -74,8 +74,10 @@ class Registration:
         captured: Captured | None = None,
         kind: str = "",
     ) -> None:
-        """`wrap` makes the function that executors run. `captured` is what it refers to, if that is known.
-        `kind` is the kind of executor for other programs' calls."""
+        """`wrap` makes the function that executors run. `kind` is the executor for other programs' calls.
+
+        `captured` is what the function refers to, if that is known.
+        """
         check_callable(function, public_name or qualified_name(function))
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
         if self._settings != NO_SETTINGS:
@@ -137,7 +139,7 @@ class Registration:
             if self._message is None or not self._is_current():
                 self._message = self._build(title)
             elif self._snapshot is not None:
-                self._is_pickling = True  # it may be among them
+                self._is_pickling = True  # this function may be one of the remote ones
                 try:
                     for remote in self._snapshot.captured.remote:  # they expire, too
                         _ = remote.name
@@ -157,7 +159,7 @@ class Registration:
 
     @property
     def fingerprint(self) -> str:
-        """The hash of what the registered function does; "" if its name says enough."""
+        """The hash of what the registered function does; "" if it has a public name."""
         return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
 
     def _is_current(self) -> bool:

@@ -75,7 +75,7 @@ class Field:
     """A setting."""
 
     name: str
-    """With its section: `executor.count`."""
+    """The name with its section, such as `executor.count`."""
     type: Any
     default: Any
     help: str
@@ -380,7 +380,7 @@ def _check_together(config: Config, given: _Given) -> None:
 def read_yaml(file: Path) -> Any:
     """Return the content of a file: mappings, lists, texts and None.
 
-    YAML would make 83 of the text 0123, 1.1 of 1.10, 620 of 10:20 and False of no.
+    Scalars stay texts, because YAML would read 0123 as 83, 1.10 as 1.1, 10:20 as 620, and no as False.
 
     Raises ConfigError if it cannot be read, and for a key that is there twice.
     """

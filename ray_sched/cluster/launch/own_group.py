@@ -83,7 +83,7 @@ def start(
 
 class _Group:
     def __init__(self, config: Config, *, is_last: bool) -> None:
-        """`is_last`: no other group or program will ever have its address."""
+        """`is_last` is True if no other group or program will ever have this group's address."""
         from ray_sched.cluster import ray_environment  # these need Linux
         from ray_sched.cluster.launch import running_groups, supervisor  # these need Linux
 

@@ -1,5 +1,4 @@
-"""The supervisor of a group: a process that starts Ray and the actors, waits for a signal, and stops them
-all.
+"""The supervisor of a group: a process that starts Ray and the actors, and stops them on a signal.
 
 `spawn` runs it in a session of its own, so that Ctrl-C in a terminal reaches neither it nor
 Ray's processes. It reads the configuration from its standard input, and writes events to the pipe whose file
@@ -46,10 +45,14 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OnEvent = Callable[[Mapping[str, Any]], None]
-"""Called with `{"part": role, "facts": {...}}` for each part that is ready, then with `{"ready": host}`; with
-`{"usable": host}` as soon as calls can run; with
-`{"stopping": True}` when the stop begins; with `{"running": count, "wait_s": limit}` if it waits for calls;
-with `{"error": text}`."""
+"""Gets the supervisor's events:
+
+- `{"part": role, "facts": {...}}` for each part that is ready, and then `{"ready": host}`;
+- `{"usable": host}` as soon as calls can run;
+- `{"stopping": True}` when the stop begins;
+- `{"running": count, "wait_s": limit}` if the stop waits for calls;
+- `{"error": text}` after a failure.
+"""
 
 INTERRUPTED: Final = 130
 FIRST_CALL_S: Final = 0.2
@@ -59,7 +62,7 @@ MAX_LOG_BYTES: Final = 50_000_000
 DETACH: Final = b"."
 """On standard input: the group goes on when standard input ends."""
 FORWARDED: Final = signal.SIGUSR1
-"""From the process that started the supervisor, for a signal that it has got."""
+"""The signal with which the process that started the supervisor passes on a signal of its own."""
 STOP_NOW: Final = signal.SIGUSR2
 """Stops the group cleanly, but does not wait for running calls."""
 SAME_SIGNAL_S: Final = 1.0
@@ -72,8 +75,7 @@ def exit_code(error: RaySchedError) -> int:
 
 
 def forget_ended(host: str) -> None:
-    """Remove the host's file if its group ended with its Ray cluster, and another cluster has that one's
-    address now."""
+    """Remove the host's file if its group has ended, and a new Ray cluster has the old one's address."""
     entry = running_groups.find(host)
     if entry is None or entry.pid or entry.cluster_is_gone():
         return
@@ -188,7 +190,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
 
 
 def _check_keys(config: Config) -> None:
-    """Raise ConfigError if the group's keys cannot be read: at once, instead of when the actors start."""
+    """Raise ConfigError at once if the group's access keys cannot be read, before any actor starts."""
     if config.security.curve and not config.ray_address:
         from ray_sched.wire.curve import Keys
 
@@ -197,8 +199,7 @@ def _check_keys(config: Config) -> None:
 
 
 def _ray_servers(head: str) -> list[str]:
-    """Return the addresses at which Ray listens on this node, and that of a head that this process has
-    started."""
+    """Return the address of this Ray node, and that of the head if this process has started it."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
@@ -306,7 +307,7 @@ class _Signals:
         """Whether STOP_NOW has come."""
         self._entry = entry
         self._first: tuple[int, float] | None = None
-        """The first signal and its time, until it has come again by the other way."""
+        """The first signal and its time, until its duplicate (direct or forwarded) has come."""
 
     def install(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT, FORWARDED, STOP_NOW):
@@ -314,8 +315,7 @@ class _Signals:
 
     @contextlib.contextmanager
     def deferred(self) -> Iterator[None]:
-        """Raise KeyboardInterrupt for a signal only at the end. Replaces handlers that Ray installs
-        meanwhile."""
+        """Put off a signal's KeyboardInterrupt until the block ends. Then replace Ray's signal handlers."""
         self.interrupt = False
         try:
             yield

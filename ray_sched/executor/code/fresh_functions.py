@@ -209,8 +209,7 @@ class _Snapshotter(_Parts):
 
 
 def _global_objects(function: FunctionType) -> set[int]:
-    """Return the ids of the objects in the global variables that a function's default values may come
-    from."""
+    """Return the ids of the global objects from which a function's default values may come."""
     defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     if all(type(value) in CONSTANTS or is_code(value) for value in defaults):
         return set()
@@ -292,7 +291,7 @@ class _Memory:
     """The content of large arrays."""
 
     def __init__(self, buffers: Sequence[memoryview]) -> None:
-        """Raises OSError if memory is full."""
+        """Put the buffers into files that copies can map. Raises OSError if memory is full."""
         self._places: list[tuple[int, slice]] = []
         """For each array, an open file and the place in it."""
         own = end = 0

@@ -1,9 +1,9 @@
 """The functions that an executor has loaded.
 
-A function is stored at the key `funcs/<name>`, as a serialized `Value` or as a bare pickle. It is a callable,
-or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method `run`.
-This object keeps its state from call to call. So does a function of an original client. What other functions
-carry does not: see `fresh_functions.py`.
+A function is stored at the store key `funcs/<name>`, as a serialized `Value` or as a bare pickle. It is a
+callable, or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method
+`run`. This object keeps its state from call to call. So does a function of an original client. Other
+functions start each call with fresh objects: see `fresh_functions.py`.
 
 A function with `setup` is kept under the name of its pin, with all its state, and is never loaded again.
 """
@@ -42,16 +42,18 @@ from ray_sched.wire.codec import parse
 
 PREFIX: Final = "funcs/"
 UNPINNED_LIMIT: Final = 100
-"""Functions without a pin that are kept at first. The least recently called one is removed first. Many are
-called only once, and each may hold on to memory."""
+"""How many functions without a pin are kept at first. The least recently called one is removed first.
+
+Many functions are called only once, and each may hold on to memory.
+"""
 MAX_UNPINNED: Final = 10_000
-"""Up to this number, each removed function that is needed again makes room for one more."""
+"""The limit grows by one whenever a removed function is needed again, up to this number."""
 UNPINNED_BYTES: Final = 1 << 28
-"""The same for their size. The latest one is always kept."""
+"""The limit for the size of the functions without a pin. The latest one is always kept."""
 IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
-"""A time of registration that no call has."""
+"""A time of registration that is later than that of any call."""
 
 
 class LoadError(RaySchedError):
@@ -62,14 +64,14 @@ class LoadError(RaySchedError):
 class _Loaded:
     body: bytes
     call: Callable[..., Any] | None
-    """None until the function is needed."""
+    """The callable; None until the function is needed."""
     program: LoadedProgram | None
     code: int = 0
-    """The registration that it comes from, or an earlier one: see `FunctionCall.code`."""
+    """The registration that the function comes from, or an earlier one: see `FunctionCall.code`."""
     library: object = None
-    """What it gets as its first argument."""
+    """The function's first argument."""
     variables: Mapping[str, bytes] = field(default_factory=dict)
-    """As for `LoadedPrograms.enter`. Other functions of the program may have other values."""
+    """The variables for `LoadedPrograms.enter`. Other functions of the program may have other values."""
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
@@ -82,9 +84,9 @@ class _Loaded:
     is_object: bool = False
     """Whether it was registered as a class, so that it has state."""
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
-    """As in its `Value`."""
+    """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
-    """By whether a DAG gives it batches. The first HTTP call makes them."""
+    """The function's types, by whether a DAG gives it batches. The first HTTP call makes them."""
 
 
 _NOT_LOADED: Final = _Loaded(b"", None, None)
@@ -105,8 +107,10 @@ class Functions:
         original_library: object = None,
         unpinned_limit: int = UNPINNED_LIMIT,
     ) -> None:
-        """Without `programs`, functions use the modules of this process. Those that original clients have
-        registered get the `original_library`."""
+        """Without `programs`, functions use the modules of this process.
+
+        Functions that original clients have registered get the `original_library`.
+        """
         self._read = read
         self._library = library
         self._original_library = original_library
@@ -121,10 +125,9 @@ class Functions:
         self._versions: dict[str, str] = {}
         """By function: the pin whose `setup` has claimed modules. The next version needs another process."""
         self.loading_since: float | None = None
-        """When the function that is being loaded began to run its own code; in seconds of the monotonic
-        clock."""
+        """When the function that is being loaded began to run its own code, on the monotonic clock."""
         self._setup_since: float | None = None
-        """The same for a `setup`. Other functions may be loaded while it runs."""
+        """When the running `setup` began. Other functions may be loaded while it runs."""
 
     def names(self) -> list[str]:
         """Return the functions that were loaded from the store."""
@@ -132,16 +135,18 @@ class Functions:
         return [*pinned, *self._others.copy()]
 
     def is_stale(self, name: str, body: bytes) -> bool:
-        """Return whether the function is loaded with another body than this. One with `setup` has another
-        pin for each body."""
+        """Return whether the function is loaded with a different body.
+
+        A function with `setup` is never stale, because each of its bodies has its own pin.
+        """
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.body != body and not function_of_pin(name)
 
     def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
-        """Return the function, and give the process to its program.
+        """Return the function, and switch the process to its program.
 
-        Loads it if it is missing, or older than the registration `code`: from `body` if the call has that.
-        Raises as `pin` does.
+        The function is loaded if it is missing, or older than the registration `code`. If the call has a
+        `body`, that is used. Raises as `pin` does.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or loaded.call is None or loaded.code < code:
@@ -176,7 +181,7 @@ class Functions:
         return bool(self._versions)
 
     def refuses_call(self, name: str, code: int, body: bytes) -> bool:
-        """As `refuses`, for the arguments of `get`."""
+        """Return whether a call needs another process (see `refuses`). It takes the arguments of `get`."""
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is not None and loaded.call is not None and loaded.code >= code:
             return False
@@ -266,9 +271,10 @@ class Functions:
     def pin(self, name: str, *, is_busy: bool = False) -> None:
         """Load the current version of the function, and keep it until `unpin`.
 
-        While another function runs (`is_busy`), one of another program, or with other values of variables, is
-        not loaded before it is called. A function of an original client keeps its state if it has not
-        changed.
+        While another function runs (`is_busy`), loading is put off until the first call if the function needs
+        another program or other values of variables. A function of an original client keeps its state if it
+        has not changed.
+
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
@@ -322,7 +328,7 @@ class Functions:
             self.loading_since = self._setup_since = None
 
     def _remove_other_copies(self) -> None:
-        """Unload the functions that have another copy of claimed modules. Those with state stay."""
+        """Unload the functions that use another copy of claimed modules. Functions with state stay."""
         assert self._programs is not None
         for name, loaded in [*self._others.items(), *self._pinned.items()]:
             if loaded.program is None or loaded.is_object or function_of_pin(name):
@@ -332,19 +338,19 @@ class Functions:
                 self._pinned[name] = _NOT_LOADED
 
     def unpin(self, name: str, *, is_idle: bool = False) -> None:
-        """If no function runs (`is_idle`), the memory of a `setup` is free afterwards."""
+        """Unload a pinned function. If no function runs (`is_idle`), this frees the memory of its `setup`."""
         if self._pinned.pop(name, None) is not None and function_of_pin(name):
             if is_idle and self._programs is not None:
                 self._programs.enter(None, {})
             gc.collect()  # modules and their functions refer to each other
 
     def explain(self, error: BaseException) -> None:
-        """As `LoadedPrograms.explain`."""
+        """Add the program's folder to an error about a missing file: see `LoadedPrograms.explain`."""
         if self._programs is not None:
             self._programs.explain(error)
 
     def with_source(self, name: str, traceback: str) -> str:
-        """Add the source lines that a loaded function has brought along to a traceback."""
+        """Add the source lines that were sent with a function to a traceback."""
         loaded = self._pinned.get(name) or self._others.get(name)
         with suppress(BadMessageError):  # it is a bare pickle
             return with_lines(traceback, parse(cb.Value, loaded.body).lines if loaded else ())

@@ -1,5 +1,4 @@
-"""The programs whose functions run in this process: their modules, their folders, and where they find
-packages.
+"""The modules, folders and package paths of the programs whose functions run in this process.
 
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
 time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
@@ -50,7 +49,7 @@ class LoadedProgram:
     """One version of a program. If it has modules, each run of it is a program of its own."""
 
     def __init__(self, files: Sources, folder: Path) -> None:
-        """Raises OSError."""
+        """Unpack the files into `folder`. Raises OSError."""
         self.folder = folder
         """Where the files are unpacked."""
         self.files = files
@@ -60,7 +59,7 @@ class LoadedProgram:
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
         self.modules: dict[str, ModuleType] = {}
-        """Its modules, while another program has `sys.modules`."""
+        """The program's modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
         self.borrowed: dict[str, LoadedProgram] = {}
         """The top-level modules whose files are those of other programs of the same project."""
@@ -103,7 +102,7 @@ ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
 
 
 class LoadedPrograms:
-    """Only the thread that holds the executor's lock may use it.
+    """Switches the process between programs. Only the thread that holds the executor's lock may use it.
 
     Args:
         folder: Where programs are unpacked, for all executors of this machine. It is in the runtime folder.
@@ -117,13 +116,13 @@ class LoadedPrograms:
         self._folder = folder
         self._fetch = fetch
         self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
-        """Those of the functions that are loaded."""
+        """The programs of the functions that are loaded."""
         self.claims: dict[tuple[str, str], ref[LoadedProgram]] = {}
         """By top-level module and its folder: the program that has run a `setup` with it."""
         self._compared: LoadedProgram | None = None
-        """Keeps the latest guest of a claim in `_known`, so that its files are not read for each function."""
+        """The program last compared with a claim. It is kept, so that its files are read only once."""
         self._hidden: dict[str, ModuleType] = {}
-        """Modules of this process that have the names of the current program's."""
+        """Modules of this process that are hidden by the current program's modules of the same names."""
         self._settings = self._without_program = ProgramSettings()
         """The settings that the process has now."""
         self._home = os.getcwd()
@@ -169,8 +168,11 @@ class LoadedPrograms:
         return host if not is_other_run and host.has_equal_files(program) else None
 
     def join(self, program: LoadedProgram, has_setup: bool) -> LoadedProgram:
-        """Return the host of a program, with the modules added that it lacks. Without a host, the program
-        gets a copy of the modules, because its call can go nowhere else."""
+        """Return the program in whose modules this program runs, after adding the modules that it lacks.
+
+        If a claim refuses the program, it gets its own copy of the modules, because its call can go nowhere
+        else.
+        """
         host = self.host_of(program, has_setup) or program
         added = program.tops - host.tops
         host.borrowed.update(dict.fromkeys(added, program))
@@ -182,7 +184,7 @@ class LoadedPrograms:
 
     @property
     def state(self) -> ProcessState:
-        """To which program the process belongs now, and with which variables: what `enter` takes."""
+        """The current program and its variables, as `enter` takes them."""
         return self.current, {} if self.current is None else self.current.variables.sent.copy()
 
     def is_in(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> bool:
@@ -190,7 +192,7 @@ class LoadedPrograms:
         return program is self.current and (program is None or program.variables.has(variables))
 
     def enter(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
-        """Give the process to a program, or to functions that come without one.
+        """Switch the process to a program; with None, to functions that come without one.
 
         For `variables` see `code/variables.py`. Raises what importing and unpickling raise.
         """
@@ -235,8 +237,7 @@ class LoadedPrograms:
             reference.restore()
 
     def _with_packages(self, manifest: Manifest) -> list[str]:
-        """Return where to look for packages: also where the program does, if this machine has these
-        folders."""
+        """Return the search path for packages, with the program's folders that exist on this machine."""
         if manifest.python != PYTHON:
             return self._path
         missing = [entry for entry in manifest.path if entry not in self._path and os.path.isdir(entry)]

@@ -39,7 +39,7 @@ from ray_sched.wire.calls_pb2 import CallOptions
 SHORTEST_SECRET = 4
 """Shorter values of variables stay in errors, because they look like line numbers and parts of code."""
 MAX_ERROR = 8000
-"""Characters."""
+"""The most characters of an error's text."""
 
 
 class LoadedRelease:
@@ -47,14 +47,14 @@ class LoadedRelease:
 
     Args:
         kind: The executor's kind.
-        table_key: The key of the group's releases.
+        table_key: The store key of the group's releases.
         on_change: Gets each new phase.
     """
 
     def __init__(self, kind: str, table_key: str, on_change: Callable[[ReleaseLoad], None]) -> None:
         self.kind = kind
         self.functions: dict[str, Callable[..., Any]] = {}
-        """By name, as executors call them."""
+        """The release's functions by name, as executors call them."""
         self.is_worn = False
         self.may_load = threading.Event()
         """Set when the process is prepared for the user's code."""
@@ -70,7 +70,7 @@ class LoadedRelease:
         programs: LoadedPrograms,
         unlocked: AbstractContextManager[object],
     ) -> bool:
-        """Give the process to the release. Return whether it is ready for calls."""
+        """Load the release into this process. Return whether it is ready for calls."""
         with unlocked:
             self.may_load.wait()
         try:
@@ -205,7 +205,7 @@ def explained(error: BaseException, env: Mapping[str, str]) -> str:
 
 
 def _pattern_of(value: str) -> str:
-    """A short value, such as "conf", is not looked for inside of longer words."""
+    """Return the pattern that finds a value. A short one, such as "conf", must be a whole word."""
     return re.escape(value) if len(value) >= 2 * SHORTEST_SECRET else rf"(?<!\w){re.escape(value)}(?!\w)"
 
 

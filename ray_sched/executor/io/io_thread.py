@@ -28,16 +28,16 @@ from ray_sched.wire import shared_pb2
 logger = logging.getLogger(__name__)
 
 BUSY_S: Final = 0.05
-"""The I/O thread receives if the run thread has not done so for this time. It checks this as often..."""
+"""The I/O thread receives if the run thread has not done so for this time. It checks that as often."""
 IDLE_PAUSE_S: Final = 0.2
-"""...or only this often..."""
+"""The pause between the I/O thread's checks while the executor is idle."""
 IDLE_S: Final = 1.0
-"""...if nothing has run for this time."""
+"""The executor counts as idle if nothing has run for this time."""
 LATE_BLOCK_S: Final = 3 * BLOCK_US / 1e6
 
 
 class IoThread:
-    """`run` is the thread's main function. `exit_process` ends the process if a function does not return."""
+    """The I/O thread, with the main function `run`. `exit_process` ends the process of a stuck function."""
 
     def __init__(
         self, parts: Components, ip: str, run_thread: RunThread, exit_process: Callable[[], None]
@@ -48,9 +48,9 @@ class IoThread:
         self._exit_process = exit_process
         self._time_limits = TimeLimits(parts, run_thread, exit_process)
         self._cached_keys: list[str] = []
-        """The cached keys that were published last."""
+        """The cached store keys that were published last."""
         self._timestamps: dict[str, int] = {}
-        """By key: the loaded version of each function. The key-value store does not send it again."""
+        """The timestamp of each loaded function, by store key. The store does not send that version again."""
 
     def run(self) -> None:
         """Work until the executor is stopped, then close the ports."""
@@ -101,8 +101,7 @@ class IoThread:
                     logger.exception("The I/O thread of executor %s goes on after an error", parts.place)
 
     def _return_calls(self, now: float) -> None:
-        """Return the calls behind a function, or the rest of a block, that takes much
-        longer than the Ingress expects."""
+        """Return the queued calls to the Ingress if a function or a block takes much longer than expected."""
         parts, running = self._parts, self._run_thread.running
         late = [
             each

@@ -23,16 +23,16 @@ from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 
 BURST: Final = 500
-"""Lines that a call may print at once..."""
+"""How many lines a call may print at once."""
 LINES_PER_S: Final = 100
-"""...and in each further second. The others are only counted."""
+"""How many further lines a call may print each second. The other lines are only counted."""
 MAX_LINE: Final = 2000
 KEPT_LINES: Final = 1000
-"""The latest lines of a call are kept..."""
+"""How many of a call's latest lines are kept."""
 KEPT_BYTES: Final = 10_000_000
-"""...and so much of all calls."""
+"""The limit for the kept lines of all calls."""
 MAX_OPEN: Final = 1000
-"""A thread that a function has left behind may print for a call that has ended."""
+"""The limit for `Prints.open`. A thread that a function has left behind may print after its call."""
 
 
 class _Output:
@@ -83,7 +83,7 @@ def _shown(line: str) -> str:
 
 
 class Prints:
-    """Thread-safe."""
+    """Collects and sends the lines that calls print. Thread-safe."""
 
     def __init__(self, reports: Reports, place: str) -> None:
         self._reports = reports
@@ -95,7 +95,7 @@ class Prints:
         self._lock = threading.RLock()
         self._pid = os.getpid()
         self._level = 0
-        """From which level on this process logs; 0 if callers do not change that."""
+        """The log level of this process; 0 if callers cannot change it."""
 
     def capture(self) -> None:
         """Take over the process's standard output and error."""
@@ -110,13 +110,13 @@ class Prints:
         self._level = 0
 
     def set_level(self, level: int) -> None:
-        """Log from the same level on as the caller's program."""
+        """Use the log level of the caller's program."""
         if level != self._level and level and self._level:
             self._level = level
             set_callers_log_level(level)
 
     def note_arguments(self, request: RunRequest, shown: str) -> None:
-        """Keep a call's arguments in short, before its function runs."""
+        """Keep a short form of a call's arguments, before its function runs."""
         request.shown = shown
         if request.header.is_for_job and shown and request.is_first:
             self._reports.progress_later(request, cb.Progress(arguments=shown))

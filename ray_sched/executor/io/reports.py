@@ -44,7 +44,7 @@ WORK_PERIOD_S: Final = 0.2
 class Reports:
     """Reports to the schedulers, and to the management node if there is one. Thread-safe.
 
-    `replaces_process`: the previous process of this executor did not end properly.
+    `replaces_process` is True if the previous process of this executor did not end properly.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Reports:
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
         self._has_original_ports = tid < config.ports.threads
-        """Original programs send to `base + tid`, so they must not hear of threads that listen elsewhere."""
+        """Original programs send to `base + tid`, so other threads stay hidden from them."""
         self.has_mgmt = bool(config.mgmt) and self._has_original_ports
         self._ip = ip
         self._tid = tid
@@ -91,7 +91,7 @@ class Reports:
             int(time.time() * NUMBERS_PER_S),
             now,
         )
-        """Use it through the methods of this class, which hold the lock."""
+        """The runs and their outcomes. Use the methods of this class to change them: these hold the lock."""
         self.wants_receipt = False
         self._unsent_bytes = 0
         self._work: dict[RunRequest, cb.WorkDone] = {}
@@ -150,7 +150,7 @@ class Reports:
                 raise BadMessageError(f"a message of the type {message_type[:100]!r}")
 
     def start(self, request: RunRequest) -> bool:
-        """As `Outcomes.start`."""
+        """Note that a run starts: see `Outcomes.start`."""
         with self._lock:
             return self.outcomes.start(request)
 
@@ -169,7 +169,7 @@ class Reports:
                 self._load.due_at, self._load.is_due = 0.0, True
 
     def go_on(self, request: RunRequest, value: bytes | None, following: RunRequest | None) -> None:
-        """As `end` for a small value, if there is one, and then as `start` for the following request."""
+        """Report a small result, if there is one, and then the start of the following request."""
         if value is None or following is None or self._unsent_bytes >= MAX_SAVED_BYTES // 2:
             if value is not None:
                 self.end(request, value)
@@ -181,7 +181,7 @@ class Reports:
             self.outcomes.succeed(request, value, following)
 
     def give_back(self, requests: Sequence[RunRequest]) -> None:
-        """As `Outcomes.give_back`."""
+        """Return runs that have not started to their scheduler: see `Outcomes.give_back`."""
         with self._lock:
             self.outcomes.give_back(requests)
 
@@ -192,7 +192,7 @@ class Reports:
             self._send_status(0.0)
 
     def progress_later(self, request: RunRequest, progress: cb.Progress) -> None:
-        """As `progress`, but with the next status. If this process dies, the next one sends it."""
+        """Send progress with the next status. If this process dies, the next one sends it."""
         with self._lock:
             self.outcomes.progress(request, progress)
 
@@ -218,7 +218,7 @@ class Reports:
                 self._send_status(0.0)
 
     def end_all(self, died: pb.Outcome) -> None:
-        """As `Outcomes.end_all`."""
+        """End all open runs, and send a status: see `Outcomes.end_all`."""
         with self._lock:
             self.outcomes.end_all(died)
             self._send_status(0.0)
@@ -265,7 +265,7 @@ class Reports:
                 self._push(address, answer.SerializeToString())
 
     def departed(self) -> None:
-        """Report to the management node that this executor has left, if it was told to."""
+        """Report to the management node that this executor has left, if it has asked for that."""
         with self._lock:
             if self.has_mgmt and self.was_told_to_depart:
                 self._push(tcp(self._config.mgmt, MGMT_DEPART), self._ip.encode(), self._mgmt)
@@ -277,8 +277,7 @@ class Reports:
                 self._for_mgmt.function_ran(name, runtime_s)
 
     def dag_ended(self, name: str, runtime_s: float) -> None:
-        """Count a DAG call that has its result. `runtime_s` is counted from when the scheduler
-        accepted it."""
+        """Count a DAG call that has its result. `runtime_s` counts from its acceptance by the scheduler."""
         if self.has_mgmt:
             with self._lock:
                 self._for_mgmt.dag_ended(name, max(0.0, runtime_s))
@@ -344,7 +343,7 @@ class Reports:
             self._push(address, message + of_session + of_blobs)
 
     def _save(self, record: Record | None) -> None:
-        """Add a record to the journal; None: write it anew."""
+        """Add a record to the journal. With None, rewrite the journal."""
         try:
             self._journal.rewrite() if record is None else self._journal.append(record)
         except OSError as error:  # the journal is empty, so the next process begins new sessions

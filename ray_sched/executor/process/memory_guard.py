@@ -22,13 +22,15 @@ from contextlib import suppress
 from typing import NamedTuple
 
 SUFFIX = ".memory"
-"""Of the file of each executor: the process's id and start time, and then why it ended
-(`previous_process.py`)."""
+"""The suffix of each executor's file.
+
+The file has the process's id and start time, and then why it ended: see `previous_process.py`.
+"""
 LONGEST_PAUSE_S, SHORTEST_PAUSE_S = 0.25, 0.01
 FASTEST_GROWTH = 10 * 2**30
-"""Bytes that functions fill in a second at most. The pause between two looks follows from it."""
+"""The most bytes that functions fill in a second. The pause between two checks follows from it."""
 RESERVE, MAX_RESERVE = 0.05, 2**30
-"""This part of the memory stays free, but not more than so many bytes."""
+"""The share of the memory that stays free, and the most bytes that this reserve may have."""
 RAY_THRESHOLD = "0.95"
 """Ray's memory monitor ends processes if more than this part is in use. The guard has to come first."""
 SMALL_BYTES = 2**28
@@ -60,8 +62,7 @@ def register(path: os.PathLike[str]) -> str:
 
 
 def keep(folder: os.PathLike[str]) -> None:
-    """Run a guard for the executors that have files in this folder and are in the control group of this
-    process, whenever there is none. Never returns."""
+    """Keep a guard running for the executors of this folder and control group. Never returns."""
     while True:
         # The folder may be removed. Executors make it again.
         with suppress(OSError), open(os.path.join(folder, f"memory-guard-{_own_group_id()}"), "w") as lock:
@@ -73,7 +74,7 @@ def keep(folder: os.PathLike[str]) -> None:
 
 
 class Guard:
-    """`root` contains the folders `proc` and `sys` for the sizes of the machine and its control groups."""
+    """Watches the memory. `root` has the folders `proc` and `sys`, from which the sizes are read."""
 
     def __init__(self, folder: str, root: str = "/") -> None:
         self._folder = folder
@@ -81,7 +82,7 @@ class Guard:
         self._own_group = _group_of(root, "self")
         self._limits = [*_limits(root)]
         self._used: dict[str, int] = {}
-        """By file: how much each executor of this control group used at the last look."""
+        """By file: how much each executor of this control group used at the last check."""
         self._kernel_kills = _kernel_kills()
         self._rays_part = 0.0
         if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
@@ -139,8 +140,10 @@ class Guard:
         return living
 
     def _end_largest(self, executors: dict[str, int], room: Room) -> bool:
-        """Kill the largest executor that counts against the limit, and the processes that its function has
-        started. Return False if others use the memory, or if that executor has another guard."""
+        """Kill the largest executor that counts against the limit, with its child processes.
+
+        Returns False if other processes use the memory, or if that executor has another guard.
+        """
         sizes: dict[int, int] = {}
         children: dict[int, list[int]] = {}
         for pid in [int(name) for name in os.listdir("/proc") if name.isdecimal()]:
@@ -199,8 +202,11 @@ def _own_group_id() -> str:
 
 
 def _limits(root: str) -> Iterator[tuple[ControlGroup, int, str, str, tuple[str, ...]]]:
-    """Yield each memory limit of this process: its control group, its bytes, the files with what is used and
-    of what, and the names of what the kernel can free there."""
+    """Yield each memory limit of this process.
+
+    A limit consists of its control group, its bytes, the file with the usage, the file with the statistics,
+    and the names of the statistics that the kernel can free.
+    """
     try:
         is_first_version, group = _membership(root, "self")
     except OSError:  # a kernel without control groups

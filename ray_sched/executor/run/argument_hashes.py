@@ -1,4 +1,4 @@
-"""Stores the hashes of the inputs of calls with keys. `client/calls/keyed.py` compares them."""
+"""Stores the input hashes of calls with idempotency keys. `client/calls/keyed.py` compares them."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from ray_sched.wire import calls_pb2 as pb
 logger = logging.getLogger(__name__)
 
 KEPT_S: Final = 7 * 86_400
-"""From the start of the call, besides the `key_ttl_s` that its caller has chosen."""
+"""How long hashes are kept from the start of the call, in addition to its `key_ttl_s`."""
 
 
 def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) -> None:
-    """`arguments` are the objects of the request's `Arguments.values`, before the function changes them."""
+    """Store the hashes of a request's arguments. Call this before the function can change them."""
     header = request.header
     function = request.function if header.is_dag or header.is_step else ""
     if function not in header.fields.hashes or header.fields.first_name:  # a continuation has other arguments

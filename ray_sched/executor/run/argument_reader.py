@@ -47,15 +47,17 @@ class NoInputError(Exception):
 
 
 class KeysMissingError(Exception):
-    """The function did not run, because arguments refer to keys that do not exist yet. Without keys, it
-    has to wait for async calls."""
+    """The function did not run, because arguments refer to store keys that do not exist yet.
+
+    If `keys` is empty, the function has to wait for async calls.
+    """
 
     def __init__(self, keys: Sequence[str]) -> None:
         self.keys = keys
 
 
 class ArgumentReader:
-    """Only the thread that holds the executor's lock may use it."""
+    """Reads the arguments of requests. Only the thread that holds the executor's lock may use it."""
 
     def __init__(
         self,
@@ -227,7 +229,7 @@ class ArgumentReader:
             raise NotSharedError from error
 
     def _resolve(self, prepared: list[Prepared], run: Run) -> None:
-        """Replace references by the values of their keys. Those to one key get the same object.
+        """Replace references by their stored values. References to one store key get the same object.
 
         A function of an original client also gets the values of references that are items of a list.
         """

@@ -23,13 +23,13 @@ from ray_sched.runtime import nesting
 from ray_sched.serialization.values import dumps_small
 
 PLAIN_BYTES: Final = 100
-"""Longer arguments may bring classes and variables that take the place of the function's own."""
+"""Longer arguments may carry classes and variables that replace those of the function."""
 LOGGED_S: Final = 0.0001
-"""Of the items that succeed in less time, the list of recent runs has only the first of each block."""
+"""Among items that succeed in less time, only the first of each block is listed in the recent runs."""
 
 
 class BlockRunner:
-    """Only the thread that holds the executor's lock may use it."""
+    """Runs blocks. Only the thread that holds the executor's lock may use it."""
 
     def __init__(self, parts: Components) -> None:
         self._parts = parts

@@ -1,7 +1,7 @@
 """How functions are called, and what becomes of their results.
 
-In the original Cloudburst, a function that returns a tuple gives the next function several arguments. Plain
-functions (see `client.functions.plain`) get and return tuples as they are.
+In the original Cloudburst, a function that returns a tuple gives the next function several arguments.
+Functions without a library argument (`is_plain`) get and return tuples as they are.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType)
 MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
 """The Ingress and clients close the connection if a message is larger."""
 MAX_SHOWN: Final = 40
-"""Characters of a text that the page shows."""
+"""The most characters of a text that the page shows."""
 _NUMBERS: Final = (float, bool, type(None))
 
 
@@ -46,7 +46,7 @@ class Failed:
     def __init__(self, error: BaseException) -> None:
         self.error = error
         self.traceback = error.__traceback__
-        """The calls of a batch may share an error, and raising it adds to its traceback."""
+        """The original traceback. The calls of a batch may share an error, and raising it adds frames."""
 
 
 Prepared = tuple[list[Any], Sequence[str]] | Failed
@@ -54,7 +54,7 @@ Prepared = tuple[list[Any], Sequence[str]] | Failed
 
 
 class WholeTuple(NamedTuple):
-    """A tuple from a plain function. The next function gets it as one argument."""
+    """A tuple that the next function gets as one argument, because its function `is_plain`."""
 
     result: tuple[Any, ...]
 
@@ -137,7 +137,7 @@ def call_batch(
 
 
 def _of_dag(function: Callable[..., Any], library: object, rows: Sequence[Sequence[Any]]) -> list[Any]:
-    """As in Cloudburst, what is not a list counts as one result."""
+    """Call the batching function of a DAG. As in Cloudburst, a result that is no list counts as one."""
     results = function(library, *[list(column) for column in zip(*rows, strict=True)])
     return results_of_batch(results if isinstance(results, list) else [results], len(rows))
 
@@ -164,8 +164,7 @@ def _split(arguments: list[Any], keywords: Sequence[str]) -> tuple[list[Any], di
 
 
 def spread(arguments: list[Any], values: Sequence[cb.Value]) -> list[Any]:
-    """Return the arguments of a function that is not plain: the items of a tuple are arguments of their
-    own."""
+    """Return the arguments with each tuple replaced by its items, as functions with a library get them."""
     return [
         item
         for argument, value in zip(arguments, values, strict=True)

@@ -1,7 +1,7 @@
 """Turns what a function has returned or raised into the outcome of its run.
 
-The executor judges errors, since only it has the exception. It says whether the options allow another
-attempt, and the Ingress counts the attempts.
+The executor classifies errors, because only it has the exception. It reports whether the options allow
+another attempt, and the Ingress counts the attempts.
 """
 
 from __future__ import annotations
@@ -68,7 +68,10 @@ NO_ERROR: Final = "", ""
 
 
 class Endings:
-    """Only the thread that holds the executor's lock may use it. `remembered` is the size of `runs`."""
+    """Ends runs. Only the thread that holds the executor's lock may use it.
+
+    `remembered` is the size of `runs`.
+    """
 
     def __init__(
         self,
@@ -129,7 +132,7 @@ class Endings:
             self._reports.function_ran(request.function, run_s)
 
     def count_runs(self, like: RunRequest, count: int, run_s: float) -> None:
-        """As `log_run` for so many runs of the same function, but without entries in `runs`."""
+        """Count several runs of one function, as `log_run` does, but without entries in `runs`."""
         self.runs.skip(count)
         self.counts["calls"] += count
         for _ in range(count if self._reports.has_mgmt else 0):
@@ -170,8 +173,10 @@ class Endings:
         return pb.Outcome(value=value, lattice_type=lattice.type, stored=stored)
 
     def _serialized(self, request: RunRequest, result: Any) -> tuple[bytes, bytes | None]:
-        """Return a `Value`, and the answer that names a blob if the result is large. Then the `Value` is
-        empty, unless it is JSON."""
+        """Return a serialized `Value`, and the answer that names a blob if the result is large.
+
+        With a blob, the `Value` is empty, unless it is JSON.
+        """
         header = request.header
         if header.as_json:
             value = to_json_value(result).SerializeToString()
@@ -193,8 +198,10 @@ class Endings:
     def _with_large_copy(
         self, request: RunRequest, result: Any, value: bytes, answer: bytes, wants_copy: bool
     ) -> pb.Outcome:
-        """Return the outcome for a blob. If the store needs the result, a second blob has it in the form that
-        all programs can read."""
+        """Return the outcome for a blob.
+
+        If the store needs the result, a second blob holds it in the form that all programs can read.
+        """
         may_be_copied = self._blobs.keeps_copies and answer_forms.blob_in(answer).size <= MAX_KEPT_BYTES
         if request.header.is_for_caller and not (wants_copy and may_be_copied):
             return pb.Outcome(value=answer)
@@ -224,7 +231,7 @@ class Endings:
         return answer_forms.of_blob(blob)
 
     def _warn_of_no_room(self, request: RunRequest, problem: str, way: str) -> None:
-        """Tell the log, and the call's program as if the function had printed it."""
+        """Log a warning, and send it to the call's program as if the function had printed it."""
         if time.monotonic() < self._warn_at:
             return
         self._warn_at = time.monotonic() + NO_ROOM_S
@@ -236,7 +243,7 @@ class Endings:
         self._prints.write_for(request, f"WARNING: {text}\n")
 
     def _lattice(self, request: RunRequest, result: Any, value: bytes) -> Lattice | None:
-        """Return what is stored for a result, unless it is a plain value or is not stored."""
+        """Return the lattice in which a result is stored; None if it is not stored, or stored as bytes."""
         header = request.header
         to = request.answer_to if isinstance(request, OriginalRequest) else header.destination(request.id)
         if not header.is_stored or header.is_continued or to.address:
@@ -332,19 +339,21 @@ def _blob_name(request: RunRequest) -> str:
 
 
 def _http_status(error: BaseException) -> int:
-    """Return that of an HttpError, or 0. A subclass may have anything there."""
+    """Return the status of an HttpError, or 0. A subclass may have any value in `status`."""
     status = getattr(error, "status", 0) if isinstance(error, HttpError) else 0
     return int(status) if isinstance(status, int) and 400 <= status <= 599 else 0
 
 
 def _is_fault_of_caller(error: BaseException) -> bool:
-    """Then another attempt would fail, too."""
+    """Return whether an error is the caller's fault, so that another attempt would fail, too."""
     return isinstance(error, BadArgumentsError) or 400 <= _http_status(error) < 500
 
 
 def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
-    """Return whether the option `retry_on` allows another attempt. To its caller, each error of a function is
-    an ExecutionError, too."""
+    """Return MAY_RETRY if the option `retry_on` allows another attempt, else FAILED.
+
+    Each error of a function also counts as an ExecutionError, as it does for its caller.
+    """
     allowed = request.header.options.retry_on
     classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
     is_allowed = not allowed or not classes.isdisjoint(allowed) or issubclass(error, Retry)

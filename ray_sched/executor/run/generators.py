@@ -38,7 +38,7 @@ class _ItemStream:
         self.reported_at = time.monotonic()
         self.changed = threading.Event()
         self.sizes: deque[int] = deque()
-        """Of the items that were unread when that was checked last."""
+        """The sizes of the items that were unread at the last check."""
 
     def on_credit(self, read: int) -> None:
         self.read, self.reported_at = max(self.read, read), time.monotonic()
@@ -46,7 +46,7 @@ class _ItemStream:
 
 
 class Generators:
-    """Thread-safe."""
+    """Sends the items of generators. Thread-safe."""
 
     def __init__(self, reports: Reports, place: str) -> None:
         self._reports = reports
@@ -77,7 +77,7 @@ class Generators:
         return True
 
     async def send_async(self, request: RunRequest, items: AsyncGenerator[Any, None]) -> None:
-        """As `send`."""
+        """Send all items of an async generator. Raises as `send` does."""
         async with contextlib.aclosing(items):
             with self._stream(request) as stream:
                 async for item in items:

@@ -1,6 +1,6 @@
-"""Requests whose arguments refer to keys that do not exist yet.
+"""Requests whose arguments refer to store keys that do not exist yet.
 
-They do not occupy the executor: it runs other calls, and perhaps one of them writes the key.
+These requests do not occupy the executor. It runs other calls, which may write the missing values.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedO
 from ray_sched.kvs.client import KvsClient
 
 FIRST_PAUSE_S: Final = 0.002
-"""The first pause between two reads of the missing keys. Each pause is twice as long..."""
+"""The first pause between two reads of the missing store keys. Each further pause is twice as long."""
 LONGEST_PAUSE_S: Final = 0.1
-"""...up to this, or as long as the read took."""
+"""The longest pause between two reads, unless a read itself takes longer."""
 
 MAX_WAITING: Final = 100_000
 
 
 class MissingKeys:
-    """Thread-safe.
+    """Lets requests wait for store keys. Thread-safe.
 
     Args:
         resume: Takes the events with which requests go on.
@@ -45,7 +45,7 @@ class MissingKeys:
         self._stopping = stopping
         self._lock = threading.Lock()
         self._requests: list[tuple[RunRequest, frozenset[str]]] = []
-        """Each with its missing keys. A thread runs while there are any."""
+        """The waiting requests, each with its missing store keys. A thread runs while there are any."""
         self._pause_s = FIRST_PAUSE_S
 
     def check(self, request: RunRequest, keys: Sequence[str]) -> None:
@@ -62,7 +62,7 @@ class MissingKeys:
         return bool(self._timeout_s and request.missed_at and now - request.missed_at >= self._timeout_s)
 
     def wait(self, request: RunRequest, keys: Collection[str]) -> None:
-        """Let a request go on when these keys exist, when it is cancelled, or after the time-out."""
+        """Let a request go on when these store keys exist, when it is cancelled, or after the time-out."""
         with self._lock:
             self._pause_s = FIRST_PAUSE_S
             if not self._requests:
@@ -94,7 +94,7 @@ class MissingKeys:
                     return
 
     def _found(self, keys: set[str]) -> set[str]:
-        """Return which of the keys exist now."""
+        """Return which of the store keys exist now."""
         try:
             return {*self._kvs.existing(keys)}
         except BadMessageError:  # the request with this key gets the error when it reads it

@@ -53,12 +53,14 @@ from ray_sched.wire import internal_pb2 as internal
 logger = logging.getLogger(__name__)
 
 MAX_QUEUED: Final = 10_000
-"""If more calls are queued, further ones stay in their sockets. If twice as many events are queued,
-everything except user messages does."""
+"""If more calls are queued, further calls stay in their sockets.
+
+If twice as many events are queued, all messages except user messages stay there.
+"""
 TICK_S: Final = 1.0
 """Period of the checks for triggers that did not come in time. No wait for messages is longer."""
 SHORT_S: Final = 0.001
-"""Outcomes wait for those of the next runs, to share a status, if these usually take less time."""
+"""If runs usually take less time, their outcomes wait for the next ones, to share a status."""
 STORE_S: Final = 0.1
 """A long function waits up to this time until earlier results of the original protocol are stored."""
 SEND_S: Final = 0.1
@@ -68,7 +70,10 @@ RECEIPT_S: Final = 5.0
 
 
 class RunThread:
-    """`run` is the thread's main function. `on_departed` is called when a departing executor has finished."""
+    """The run thread, with the main function `run`.
+
+    `on_departed` is called when a departing executor has finished.
+    """
 
     def __init__(
         self, parts: Components, on_departed: Callable[[], None], exit_process: Callable[[], None]
@@ -102,7 +107,7 @@ class RunThread:
         self._history = parts.history
         self._release = parts.release
         self._receiving = 0
-        """Threads that receive messages."""
+        """How many threads receive messages."""
         self._next_tick = time.monotonic() + TICK_S
         self._has_left = False
 
@@ -134,7 +139,7 @@ class RunThread:
         self._reports.status()
 
     def _load_release(self, release: LoadedRelease) -> None:
-        """This thread does it, because a `setup` may open connections that belong to their thread."""
+        """Load the release in this thread, because a `setup` may open connections that belong to it."""
         parts = self._parts
         assert parts.programs is not None
         parts.prints.keep_level()
@@ -250,8 +255,10 @@ class RunThread:
                 return
 
     def return_calls(self) -> bool:
-        """Give the Ingress the calls back that wait behind the running function, with the next status. They
-        may run elsewhere. The caller holds the lock. Returns whether there were any."""
+        """Return the queued calls to the Ingress with the next status, so that they can run elsewhere.
+
+        The caller holds the lock. Returns whether there were any.
+        """
         self.handle_events()
         requests = self._queue.take_not_started()
         for request in requests:
@@ -308,8 +315,7 @@ class RunThread:
             self._reports.status()
 
     def _open_runs(self) -> int:
-        """Return how many calls run or can run now. Calls that wait, and those that wait for them, do not
-        count."""
+        """Return how many calls run or can run now, without those that wait or are queued behind them."""
         queued = self._queue.queued_from(self.running.least_depth) + self._parts.async_calls.starting
         return len(self._events) + queued + (self.running.open_runs if self.running.all else 0)
 
@@ -369,7 +375,7 @@ class RunThread:
             parts.inbox.clear()
 
     def _run_batch(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
-        """Returns False if the last request waits for something."""
+        """Run a request and those that follow it. Return False if the last one waits for something."""
         parts, running, load, start = self._parts, self.running, self._load, self._reports.start
         while True:
             first = run.requests[0]
@@ -417,7 +423,7 @@ class RunThread:
         return is_worn or is_crowded or self._load.is_due or parts.stopping.is_set()
 
     def load_pins(self) -> None:
-        """Load pinned functions while another function runs: who creates a DAG waits for them."""
+        """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
         with self._parts.lock:
             self.handle_events()
             while self._queue.has_pins and (load := self._queue.next_work()) is not None:
@@ -438,7 +444,7 @@ class RunThread:
         self._handle(Loaded(load.pin, error))
 
     def _set_up(self, pin: internal.PinFunction) -> None:
-        """Load a function and run its `setup`. The pin holds after an error, too: its calls get that."""
+        """Load a function and run its `setup`. After an error the pin stays, and its calls get the error."""
         parts, load, name = self._parts, self._load, function_of_pin(pin.name)
         setup, loading_before = self.running.begin_setup(name), load.loading
         load.loading = pin.name

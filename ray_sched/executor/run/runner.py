@@ -45,7 +45,7 @@ STARTED: Final = object()
 
 
 class Runner:
-    """Only the thread that holds the executor's lock may use it.
+    """Runs requests. Only the thread that holds the executor's lock may use it.
 
     Args:
         resume: Takes a request that has to wait for async calls.
@@ -85,8 +85,7 @@ class Runner:
         self._unlocked = unlocked
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
-        """Run a function, or the rest of a chain. Return for each request whether it is done (see
-        `Finished`)."""
+        """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
         requests, first, started = run.requests, run.requests[0], running.began
         last = len(first.header.functions) - 1
         while True:
@@ -258,7 +257,7 @@ class Runner:
         self._endings.end(request, result, run_s, run_s)
 
     def _wait_for_keys(self, request: RunRequest, keys: Sequence[str]) -> None:
-        """Let a request run again when these keys exist."""
+        """Let a request run again when these store keys exist."""
         if not keys:
             self._resume(KeysExist(request))
             return

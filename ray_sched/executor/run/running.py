@@ -28,11 +28,11 @@ class RunningFunction:
     requests: tuple[RunRequest, ...]
     depth: int
     began: float
-    """Seconds of the monotonic clock, as `ends_at`."""
+    """When it started, in seconds of the monotonic clock."""
     ends_at: float
     """When its time limit is over."""
     has_returned: bool = False
-    """Then its result is being sent, for which the time limit does not hold."""
+    """True while its result is being sent. The time limit does not apply to that."""
     waiting_threads: int = 0
     """How many of its threads wait for other calls."""
     waits: int = 0
@@ -42,7 +42,7 @@ class RunningFunction:
 
 
 class RunningFunctions:
-    """Only the thread that holds `lock` may change it.
+    """The functions that run now. Only the thread that holds `lock` may change them.
 
     Args:
         report: Reports the load to the schedulers.
@@ -60,7 +60,7 @@ class RunningFunctions:
         programs: LoadedPrograms | None = None,
     ) -> None:
         self.all: list[RunningFunction] = []
-        """Those that wait are included."""
+        """All running functions, including those that wait."""
         self._lock = lock
         self._waiting_depths = load.waits
         self._load = load
@@ -145,8 +145,10 @@ class RunningFunctions:
                     self._take_back(function, before)
 
     def _take_back(self, function: RunningFunction, before: ProcessState | None) -> None:
-        """Give the process back to the program of a function that has waited, with its variables. Functions
-        with others end before."""
+        """Switch the process back to the program and variables of a function that has waited.
+
+        If other functions need another program or other variables, this first waits until they end or wait.
+        """
         programs = self._programs
         if programs is not None and before is not None and not programs.is_in(*before):
             self._changed.wait_for(

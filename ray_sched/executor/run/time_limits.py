@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class TimeLimits:
-    """Only the I/O thread may use it. `exit_process` ends the process."""
+    """Enforces time limits and cancels. Only the I/O thread may use it. `exit_process` ends the process."""
 
     def __init__(self, parts: Components, run_thread: RunThread, exit_process: Callable[[], None]) -> None:
         self._parts = parts
@@ -81,7 +81,7 @@ class TimeLimits:
             self._exit(function.function)
 
     def _exit(self, function: str) -> None:
-        """The caller holds the lock, so that nothing else starts."""
+        """End the process to stop a function. The caller holds the lock, so that nothing else starts."""
         parts = self._parts
         self._run_thread.return_calls()
         parts.load.is_late = True

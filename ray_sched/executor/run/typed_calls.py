@@ -28,7 +28,7 @@ Shape = tuple[int, tuple[str, ...]]
 
 
 def types_of(function: Any, names: Mapping[str, Any], takes_batches: bool) -> FunctionTypes | None:
-    """Return None for a function without annotations. The arguments are those of `callers_signature`."""
+    """Return a function's types; None if it has no annotations. For the arguments see `callers_signature`."""
     signature = callers_signature(function, names, takes_batches)
     if signature is None:
         return None
@@ -37,7 +37,7 @@ def types_of(function: Any, names: Mapping[str, Any], takes_batches: bool) -> Fu
 
 
 class FunctionTypes:
-    """All methods may run code of the user, such as validators."""
+    """The types of a function's parameters and result. All methods may run user code, such as validators."""
 
     def __init__(self, signature: inspect.Signature, names: Mapping[str, Any]) -> None:
         from ray_sched.code.json_types import WrongTypeError
@@ -93,7 +93,7 @@ class FunctionTypes:
         return self._written(self._result, "result", result)
 
     def item(self, item: Any) -> Any:
-        """The same for one item of a generator."""
+        """Return one item of a generator for `to_json_value`. Raises BadMessageError."""
         return self._written(self._item, "item", item)
 
     def _written(self, known: JsonType | None, name: str, value: Any) -> Any:

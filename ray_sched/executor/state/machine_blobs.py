@@ -1,4 +1,4 @@
-"""An executor's part in the large values of its machine: it writes, fetches, serves and removes them.
+"""Writes, fetches, serves and removes the large values of an executor's machine.
 
 The copy of a result goes to the machine's folder, and the Ingress decides how long it stays: see
 `core/calls/blobs.py`. Copies of other values go to the machine's cache.
@@ -41,7 +41,10 @@ MAX_WRITTEN: Final = 1000
 
 
 class MachineBlobs:
-    """Thread-safe. `on_kept` gets the answers to `BlobOrders`. Raises ConfigError."""
+    """The blobs of one machine. Thread-safe.
+
+    `on_kept` gets the answers to `BlobOrders`. The constructor raises ConfigError.
+    """
 
     def __init__(
         self,
@@ -64,7 +67,10 @@ class MachineBlobs:
         self.keeps_copies = config.kvs.host == "embedded"
         """Whether the results of long calls go to the store. An Anna would keep them for ever."""
         self._keeping: dict[str, pb.BlobWrite | None] = {}
-        """The blobs that have to go to the store; those with None go as they are."""
+        """The blobs that have to go to the store, each with its write order.
+
+        With None, it is copied as is.
+        """
         self._written = deque[str](maxlen=MAX_WRITTEN)
         """The blobs of the latest writes. A repeated order must not undo what others have written since."""
         self._lock = threading.Lock()
@@ -100,7 +106,7 @@ class MachineBlobs:
     # --- reading ---
 
     def open(self, ref: Ref) -> shared_files.Content:
-        """As `Reader.open`."""
+        """Return the content of a large value: see `Reader.open`."""
         others = [each for each in ref.origins if each != self.origin]
         return self._reader.open(ref._replace(origins=others), self._kvs.get_bytes)
 
@@ -122,7 +128,7 @@ class MachineBlobs:
         return None
 
     def _copy_argument(self, ref: Ref, write: Callable[[int], None]) -> shared_files.Content:
-        """Ask the program for hashes first: this machine may have got the same bytes for another call."""
+        """Copy a large argument, unless the program's hashes show that this machine has the same bytes."""
 
         def ask(verb: str) -> str:
             try:
@@ -136,7 +142,7 @@ class MachineBlobs:
     # --- for the Ingress ---
 
     def listed(self) -> list[str]:
-        """Return the names of this machine's results, or of some."""
+        """Return the names of this machine's results; a random sample if there are over `MAX_LISTED`."""
         names = [] if self._opened is None else self._opened.names()
         return names if len(names) <= MAX_LISTED else random.sample(names, MAX_LISTED)
 
@@ -178,7 +184,7 @@ class MachineBlobs:
         return pb.KeptBlob(name=name)
 
     def _write(self, write: pb.BlobWrite) -> pb.KeptBlob | None:
-        """Returns None if the store has not answered. Then the Ingress repeats its order."""
+        """Carry out a write order. Return None if the store has not answered: the Ingress repeats it."""
         name = write.blob.name
         if name in self._written:
             return pb.KeptBlob(name=name)
@@ -199,8 +205,10 @@ class MachineBlobs:
         return pb.KeptBlob(name=name)
 
     def _folder(self) -> ResultFolder:
-        """Create the folder again if it was removed, as systemd does when its user logs out. Raises
-        OSError."""
+        """Return the folder for results. Raises OSError.
+
+        The folder is created again if it was removed, as systemd does when its user logs out.
+        """
         if self._opened is None or not self._opened.exists():
             config = self._config
             make_again(self._disk)

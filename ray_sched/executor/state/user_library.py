@@ -64,7 +64,7 @@ class UserLibrary:
         """Returns the items of a generator, or the result of a coroutine. Steps of DAGs use it."""
 
     def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
-        """Return the value of a key, or None. For a list of keys, return a dictionary.
+        """Return the value at a store key, or None. For a list of store keys, return a dictionary.
 
         Without `deserialize`, values are the stored bytes. Raises TimedOutError or KvsError if the store does
         not answer, and BadMessageError if a value does not load.
@@ -91,14 +91,14 @@ class UserLibrary:
         return True
 
     def read(self, key: str) -> Any:
-        """As `get`, but raises KeyMissingError if the key does not exist."""
+        """Return the value at a store key. Raises KeyMissingError if it does not exist."""
         value = self.get(key)
         if value is None and self._kvs.get(key) is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
         return value
 
     def deployed(self, name: str) -> Any:
-        """Return what calls a function in its app; None if it is not deployed. Steps of DAGs use it."""
+        """Return a callable that calls a function in its app; None if it is not deployed. DAGs use it."""
         stored = self._cache.function(FUNCTIONS + name) if self._cache.is_marked(DEPLOYED + name) else None
         return None if stored is None else loads_stored(payload_of(stored))
 
@@ -154,7 +154,7 @@ class UserLibrary:
 
 
 class OriginalLibrary(UserLibrary):
-    """What functions get that original clients have registered. The sets that they put at one key unite."""
+    """The library for functions of original clients. Sets that are put at one store key are united."""
 
     _is_original = True
 
@@ -168,7 +168,7 @@ class OriginalLibrary(UserLibrary):
             return {key: True}
         try:
             self._kvs.put(key, set_lattice(value, as_original=True))
-        except LatticeMismatchError:  # the key holds a plain value, perhaps a set of one of our clients
+        except LatticeMismatchError:  # it holds an ordinary value, perhaps a set from one of our clients
             held = self.get(key)
             members = held | value if isinstance(held, (set, frozenset)) else value
             self._kvs.put_many({key: set_lattice(members, as_original=True)}, replaces=True)
@@ -182,7 +182,10 @@ class AnnaClient:
         self._kvs = kvs
 
     def get(self, keys: str | list[str]) -> dict[str, Any]:
-        """Return the lattice of each key, or None. Raises as `UserLibrary.get` does, and ImportError."""
+        """Return the lattice of each store key, or None.
+
+        Raises as `UserLibrary.get` does, and ImportError.
+        """
         try:
             anna = importlib.import_module("anna.base_client").BaseAnnaClient
         except ImportError as error:
@@ -198,7 +201,7 @@ class AnnaClient:
         return found
 
     def put(self, keys: str | list[str], values: Any) -> dict[str, bool]:
-        """Merge a lattice into the value of each key. Raises as `UserLibrary.put` does."""
+        """Merge a lattice into the value of each store key. Raises as `UserLibrary.put` does."""
         lattices = {}
         for key, value in zip(_keys_in(keys), values if isinstance(values, list) else [values], strict=False):
             if not hasattr(value, "serialize"):

@@ -1,7 +1,7 @@
-"""Reads keys of the key-value store, and decides whether the machine's copy of a value is still current.
+"""Reads values from the store, and decides whether the machine's copy of a value is still current.
 
-An executor that has read a large value leaves it in the `MachineCache`, under its key. Later calls, also on
-other executors, map that file instead of reading the value again.
+An executor that has read a large value leaves it in the `MachineCache`, under its store key. Later calls,
+also on other executors, map that file instead of reading the value again.
 
 How old may a cached value be? Values of the embedded store are never outdated: each read checks whether the
 value has changed, on the store's machine without a message (see `change_counters`). The original Anna can
@@ -27,18 +27,18 @@ from ray_sched.kvs.timestamps import timestamp_of
 
 SMALL_BYTES: Final = 1 << 12
 SETTLED_S: Final = 1.0
-"""No write with a timestamp arrives later than this after it."""
+"""A write arrives at most this long after its timestamp."""
 MAX_KEYS: Final = 10_000
-"""Keys whose change counters each process remembers."""
+"""For how many store keys each process remembers change counters."""
 MAX_PREPARED: Final = 8
-"""Files that are mapped before a call needs them."""
+"""The most files that are mapped before a call needs them."""
 
 
 class CachedValue:
     """A cached value. `timestamp` is when it was written to the store."""
 
     def __init__(self, path: str) -> None:
-        """Raises FileNotFoundError."""
+        """Map the file of a value. Raises FileNotFoundError."""
         self._content = shared_files.Content(path)
         self._is_loaded = False
         self.timestamp = self._content.note
@@ -53,7 +53,7 @@ class CachedValue:
 
 
 class ValueCache:
-    """Reads keys for functions. Thread-safe.
+    """Reads stored values for functions. Thread-safe.
 
     Args:
         max_age_s: How old a value may be; 0 if the store can say whether a value has changed.
@@ -76,7 +76,7 @@ class ValueCache:
         self._max_age_s = max_age_s
 
     def get_many(self, keys: Mapping[str, bool]) -> dict[str, Lattice | CachedValue | None]:
-        """Read keys. Those with True may come from the cache.
+        """Read store keys. A key whose value in `keys` is True may be read from the cache.
 
         Raises as `KvsClient.get_many` does.
         """
@@ -119,7 +119,7 @@ class ValueCache:
         return found
 
     def prepare(self, keys: Sequence[str]) -> None:
-        """Map the files of these keys now, so that the next call with them need not wait for that."""
+        """Map the files of these store keys now, so that the next call with them need not wait for that."""
         if not self._max_age_s:
             self._prepared = {}
             self._prepared = {key: value for key in keys[:MAX_PREPARED] if (value := self._find(key))}
@@ -134,8 +134,10 @@ class ValueCache:
             self._files.add(key, obj, lattice.timestamp)
 
     def is_marked(self, key: str) -> bool:
-        """Return whether a key has a value. It is read again if the store counts a change, or else each
-        second."""
+        """Return whether a store key has a value.
+
+        It is read again when the store counts a change. If the store counts none, it is read every second.
+        """
         version, known = self._changes.count(key) or int(time.monotonic()), self._marks.get(key)
         if known is None or known[0] != version:
             if len(self._marks) >= MAX_KEYS:
@@ -144,7 +146,7 @@ class ValueCache:
         return known[1]
 
     def function(self, key: str) -> Lattice | None:
-        """Read a function. Pins load the same ones again and again, and calls wait meanwhile."""
+        """Read a function through the cache, because pins load the same ones again while calls wait."""
         found = self.get_many({key: False})[key]
         assert not isinstance(found, CachedValue)
         return found
