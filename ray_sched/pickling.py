@@ -35,13 +35,18 @@ _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
 executors_python: str | None = None
-"""The version of Python on the executors, if it is not the one here: their byte code differs. It is that
-of the last group to which this process has connected."""
+"""The executors' version of Python, if it differs from this one, and so their byte code does too.
+
+It comes from the last group to which this process has connected.
+"""
 made_by: Final[WeakKeyDictionary[Any, tuple[Callable[..., Any], Any]]] = WeakKeyDictionary()
-"""How to make some functions of this package: a function, and its argument."""
+"""For some functions of this package: the function that makes each, and its argument."""
 variables_for: Callable[[tuple[Any, ...]], tuple[bytes, References]] | None = None
-"""Returns the variables that an argument's functions, classes and modules use: as the start of a pickle that
-sets them, and as references. `code/variables.py` provides it."""
+"""Returns the variables that an argument's functions, classes and modules use.
+
+It returns them twice: as the start of a pickle that sets them, and as references. `code/variables.py`
+provides this function.
+"""
 
 
 def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any) -> Callable[..., Any]:
@@ -266,12 +271,12 @@ def _within(module: ModuleType, reduced: Any) -> Any:
 
 
 def _is_read_only_array(obj: Any) -> bool:
-    """Protocol 5, which large values use, would keep an array read-only. Other protocols make it writable."""
+    """Return whether an object is a read-only array. Only protocol 5 would keep it read-only."""
     return type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable
 
 
 def other_python(what: str) -> OtherPythonError:
-    """Return the error for code that would cross the border between two versions of Python."""
+    """Return the error for code that cannot be sent to another version of Python."""
     here = "{}.{}".format(*sys.version_info)
     return OtherPythonError(
         f"this program has Python {here} and the executors have {executors_python}, so {what}: define it in "
@@ -300,7 +305,7 @@ cloudpickle.CloudPickler.dispatch_table[_CACHED] = _reduce_cached
 
 
 def _reduce_missing(missing: object) -> Any:
-    """The fields of a dataclass have this object for "no default". A copy would count as a default."""
+    """Pickle `dataclasses.MISSING` by name. It means "no default", and a copy would count as a default."""
     return Variable("dataclasses", "MISSING").__reduce__()
 
 

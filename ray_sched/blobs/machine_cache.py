@@ -1,10 +1,10 @@
-"""The one cache of a machine: files in shared memory with copies of values that have another place.
+"""The cache of a machine: files in shared memory with copies of values that are also kept elsewhere.
 
 The executors of a machine share it. It has values of the key-value store, large variables of functions, and
 the large arguments of programs on other machines. A reader that finds no file fetches the value again.
 
-One rule makes room: the file that was used longest ago goes first. That happens when the cache is over its
-size, and when a result needs the memory. Results never give way, because they may have no other place.
+The least recently used file is removed first. That happens when the cache is over its size, and when a result
+needs the memory. Results are never removed for room, because they may have no other copy.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ray_sched.blobs.shared_memory import address_path, shared_folder
 CONSTANTS: Final = "ray_sched/constants/"
 """Prefix of the names that have the hash of their content."""
 CONSTANT_S: Final = 10.0
-"""Most of these are needed only once, so they expire after this time without use."""
+"""Constants expire after this time without use, because most are needed only once."""
 MAX_NAME_LENGTH: Final = 250
 """Values that need a longer file name are not cached."""
 
@@ -40,8 +40,10 @@ class _File(NamedTuple):
 
 
 class MachineCache:
-    """Thread-safe. `ip` is the address of the machine's executors. With `max_bytes` of 0, nothing is
-    cached."""
+    """The cached files of one machine. Thread-safe.
+
+    `ip` is the address of the machine's executors. With `max_bytes` of 0, nothing is cached.
+    """
 
     def __init__(self, ip: str, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -49,7 +51,7 @@ class MachineCache:
         self._has_constants = False
 
     def path_of(self, name: str) -> str:
-        """Return the path of a value's file, whose time is that of its last use; "" if it cannot have one."""
+        """Return the path of a value's file; "" if it cannot have one. The file's time is its last use."""
         file = quote(name, safe="")
         if not self._folder or len(file) > MAX_NAME_LENGTH or file.startswith("."):
             return ""
@@ -75,11 +77,13 @@ class MachineCache:
         ending: Callable[[], str] = str,
         unused: Sequence[str] = (),
     ) -> shared_files.Content:
-        """Return a file whose name has the hash of its content. If it is missing, one executor of this
-        machine calls `write` with a descriptor. Raises OSError if there is no room.
+        """Return the content of a file that is named after its hash. Raises OSError if there is no room.
 
-        `ending` waits for the rest of the name. If no name begins like this, the file is written meanwhile.
-        It may take the place of one whose name begins with one of `unused`: used memory is written faster.
+        If the file is missing, one executor of this machine calls `write` with a descriptor.
+
+        `name` is the beginning of the name, and `ending` waits for the rest. If no file's name has this
+        beginning, the file is written during that wait. It may reuse a file whose name begins with one of
+        `unused`, because writing to used memory is faster.
         """
         beginning = self.path_of(CONSTANTS + name)
         if not beginning or not self._has_folder():
@@ -106,7 +110,7 @@ class MachineCache:
     def make_room(self, wanted_bytes: int = 0) -> None:
         """Remove files until the cache is within its size, and `wanted_bytes` were freed.
 
-        If the cache is smaller than `wanted_bytes`, its files would go in vain, so they stay.
+        If the cache is smaller than `wanted_bytes`, removing files would not help, so they stay.
         """
         files = self._files()
         total = sum(file.size for file in files)

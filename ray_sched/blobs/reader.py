@@ -1,4 +1,4 @@
-"""Opens large values, whoever has made them: results, arguments, and the variables of functions.
+"""Opens all large values: results, arguments, and the variables of functions.
 
 A reader looks on its own machine, then asks the machines or the program that have the value, and then the
 store. An executor leaves a copy for the next reader. Without room for that, the value is in its own memory.
@@ -22,11 +22,11 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")
 Store = Callable[[str], bytes | None]
-"""Returns the value of a key, if it exists."""
+"""Returns the value at a store key, if it exists."""
 
 
 def no_store(key: str) -> None:
-    """A `Store` for a reader that must not ask the real one."""
+    """Return None. This is the `Store` of a reader that must not ask the real one."""
 
 
 class Kind(enum.Enum):
@@ -44,7 +44,7 @@ class Ref(NamedTuple):
     origins: Sequence[str] = ()
     key: str = ""
     size: int = 0
-    """Known only of a result."""
+    """The size in bytes. It is known only for results."""
 
     @classmethod
     def of_result(cls, blob: cb.BlobRef) -> Ref:
@@ -52,17 +52,17 @@ class Ref(NamedTuple):
 
     @classmethod
     def of_argument(cls, value: cb.Value, origin: str) -> Ref:
-        """`origin` is the server of the argument's program."""
+        """Return the reference to a large argument. `origin` is the server of the argument's program."""
         key = value.blob.key
         return cls(Kind.ARGUMENT, value.shared, [origin] if origin and not key else (), key)
 
 
 class NowhereError(FileNotFoundError):
-    """None of a value's places has given it."""
+    """A value was found at none of its places."""
 
 
 class Reader:
-    """Thread-safe.
+    """Opens large values from the nearest place. Thread-safe.
 
     Args:
         folders: Returns this machine's folders of results.
@@ -85,7 +85,7 @@ class Reader:
         self._avoided: dict[str, float] = {}
 
     def open(self, ref: Ref, store: Store) -> Content:
-        """Raises NowhereError, and what `store` raises."""
+        """Return the content of a value. Raises NowhereError, and what `store` raises."""
         if (content := self._here(ref)) is not None:
             return content
         try:

@@ -1,7 +1,7 @@
 """The folder with the large results of a machine. They outlive the processes of its executors.
 
-It is in shared memory. If that is short, spare files and the machine's cache give way. A result that still
-has no room is on the disk, and the folder has a link to it.
+The folder is in shared memory. If that is short, spare files and cached files are removed. A result that
+still has no room goes to the disk, and the folder has a link to it.
 
 Executors, and programs with unread results, lock the folder. The last of them removes it.
 """
@@ -32,7 +32,7 @@ _USERS, _FETCHING, _DISK = ".users", ".fetching", ".disk"
 
 
 class ResultFolder:
-    """Thread-safe. Only one that `create` has returned can be written to."""
+    """The large results of a machine. Thread-safe. Only a folder from `create` can be written to."""
 
     def __init__(self, path: str) -> None:
         """Lock a folder. Raises OSError if there is none."""
@@ -58,8 +58,10 @@ class ResultFolder:
     def create(
         cls, ip: str, disk: Path, memory_bytes: int, cache: MachineCache | None = None
     ) -> ResultFolder:
-        """Results go to a folder below `disk` while `memory_bytes` of shared memory are in use. Raises
-        OSError."""
+        """Create or open the folder for an address. Raises OSError.
+
+        Results go to a folder below `disk` while `memory_bytes` of shared memory are in use.
+        """
         if not (path := _path_of(ip)):
             raise FileNotFoundError("there is no shared memory")
         for other in glob.glob(f"{os.path.dirname(path)}/results-*"):
@@ -86,7 +88,7 @@ class ResultFolder:
         return self._users is None or bool(os.fstat(self._users).st_nlink)
 
     def content_of(self, name: str) -> shared_files.Content:
-        """Raises FileNotFoundError."""
+        """Return the content of a result. Raises FileNotFoundError."""
         return shared_files.Content(self._file(name))
 
     def names(self) -> list[str]:
@@ -125,7 +127,7 @@ class ResultFolder:
             yield
 
     def remove(self, name: str) -> None:
-        """Objects that were read from the result stay valid."""
+        """Remove a result. Objects that were read from it stay valid."""
         with contextlib.suppress(OSError):
             if os.path.islink(path := self._file(name)):
                 target = os.readlink(path)
@@ -135,7 +137,7 @@ class ResultFolder:
                 shared_files.make_spare(path)
 
     def close(self) -> None:
-        """May be called again."""
+        """Unlock the folder, and remove it if nobody else uses it. May be called again."""
         users, self._users = self._users, None
         if users is None or os.getpid() != self._pid:  # a fork has the lock of its parent
             return
@@ -158,7 +160,10 @@ class ResultFolder:
         return not self._missing_bytes(size)
 
     def _missing_bytes(self, size: int) -> int:
-        """A result has to stay within the limit, and to leave as much memory free as it takes."""
+        """Return how many bytes of shared memory must be freed for a result.
+
+        A result has to stay within the limit, and to leave as much memory free as it takes.
+        """
         memory = os.statvfs(self._path)
         used, free = (memory.f_blocks - memory.f_bfree) * memory.f_frsize, memory.f_bavail * memory.f_frsize
         return max(0, used + size - self._memory_bytes, 2 * size - free)

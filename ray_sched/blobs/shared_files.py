@@ -54,16 +54,16 @@ SPARE_BYTES: Final = 1 << 29
 SPARE_S: Final = 30.0
 """How long spare files are kept."""
 MAX_OVERSIZE: Final = 2
-"""A spare file fits if it has up to so many times the needed size."""
+"""A spare file fits if it has at most this many times the needed size."""
 MAX_MAPPED: Final = 200
-"""Files that a process reads at once without a copy, because each counts as an open file."""
+"""The most files that a process maps at once, because each counts as an open file."""
 MAX_WRITABLE: Final = 16
-"""Files whose mapping a process keeps for writing."""
+"""The most files whose mappings a process keeps for writing."""
 WRITABLE_BYTES: Final = 1 << 22
 """Smaller files are not mapped for writing."""
 AHEAD_BYTES: Final = 1 << 24
 FAULT_BYTES: Final = 1 << 16
-"""Linux maps so much of a file when a page is missing."""
+"""How much of a file Linux maps when a page is missing."""
 HEAD: Final = struct.Struct("=QQ")
 """The writer's note (any number), and the number of parts. The sizes of the parts follow."""
 _numbers = itertools.count(1)
@@ -262,8 +262,7 @@ def _head(sizes: Sequence[int], note: int) -> bytes:
 
 
 def _copy(part: memoryview, memory: mmap.mmap, at: int) -> None:
-    """Copy with two threads, because one does not use all of the memory's speed. NumPy lets other threads
-    run meanwhile."""
+    """Copy with two threads, because one does not reach the memory's speed. NumPy releases the GIL."""
     numpy = sys.modules["numpy"]
     source = numpy.frombuffer(part, "u1")
     target = numpy.frombuffer(memory, "u1", part.nbytes, at)
@@ -318,8 +317,7 @@ def _files() -> list[os.DirEntry[str]]:
 
 
 def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
-    """Return the spare files, and those with these suffixes; those that this process has mapped come
-    first."""
+    """Return the spare files, and files with these suffixes. Files mapped by this process come first."""
     found = [file for file in _files() if file.name.endswith((SPARE, *suffixes))]
     return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
 
@@ -358,8 +356,10 @@ def only_part_of(buffer: memoryview) -> str:
 
 
 class Content:
-    """The content of a file, by its path or as its bytes. Raises FileNotFoundError, and ValueError if the
-    file has another format."""
+    """The content of a file, given by its path or as its bytes.
+
+    Raises FileNotFoundError, and ValueError if the file has another format.
+    """
 
     def __init__(self, source: str | bytearray | mmap.mmap) -> None:
         if isinstance(source, str):
@@ -375,7 +375,7 @@ class Content:
         starts = _starts(sizes)
         self.parts = [content[start : start + size] for start, size in zip(starts, sizes, strict=True)]
         self.whole = content[: starts[-1] + sizes[-1]]
-        """The file may be longer, if it was a spare file."""
+        """All bytes of the object. The file may be longer, if it was a spare file."""
 
     @classmethod
     def of_part(cls, part: bytes) -> Content:
@@ -413,7 +413,7 @@ def _mapped_file(file: int, path: str) -> memoryview:
 
 
 def content_of(name: str) -> Content:
-    """Raises FileNotFoundError, for example on another machine."""
+    """Return the content of a file. Raises FileNotFoundError, for example on another machine."""
     return Content(_path(name))
 
 
@@ -451,14 +451,16 @@ def hash_of(name: str) -> str:
 
 
 def sample_of(name: str) -> str:
-    """Return the hash of some bytes of a file's object. That is fast, and tells most objects apart. Raises
-    FileNotFoundError."""
+    """Return the hash of some bytes of a file's object. Raises FileNotFoundError.
+
+    This is fast, and tells most objects apart.
+    """
     parts = content_of(name).parts
     return digest(b"".join(part[:: len(part) // SAMPLE_BYTES | 1].tobytes() for part in parts))
 
 
 def digest(content: bytes | memoryview) -> str:
-    """Return the hash of a large content. With SHA-256, that takes longer than to send it."""
+    """Return the BLAKE3 hash of a large content. SHA-256 would take longer than sending the content."""
     # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
     return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
 
@@ -493,7 +495,7 @@ def remove(name: str) -> None:
 
 
 def make_spare(path: str) -> None:
-    """As `remove`, for a file in another folder of shared memory. Raises OSError."""
+    """Turn a file in another folder of shared memory into a spare file. Raises OSError."""
     _rename_to_spare(path, _new_name())
 
 

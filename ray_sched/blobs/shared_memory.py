@@ -13,12 +13,11 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
     import fcntl
 
 HAS_SHARED_MEMORY: Final = hasattr(os, "eventfd")
-"""Linux has both; macOS and Windows have neither."""
+"""Whether this system has `eventfd` and shared memory. Linux has both; macOS and Windows have neither."""
 
 
 def shared_folder() -> Path | None:
-    """Return this user's folder in shared memory; None where there is no such memory, or others may write to
-    it."""
+    """Return this user's folder in shared memory; None if there is none, or if others have access."""
     if not HAS_SHARED_MEMORY:
         return None
     folder = Path(f"/dev/shm/ray_sched-{os.getuid()}")
@@ -49,7 +48,8 @@ def address_path(kind: str, address: str) -> str:
 class NearMark:
     """An empty file that says: the process at this ZeroMQ address reads this machine's shared memory.
 
-    It counts only while its process has it locked: the file may outlive that, and another gets the address.
+    The mark counts only while its process locks it. The file may outlive the process, and another process may
+    get the address.
     """
 
     def __init__(self, address: str) -> None:

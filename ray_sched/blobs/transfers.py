@@ -1,7 +1,7 @@
-"""Copies blobs, which are files as in `shared_files`, from machine to machine, past the Ingress.
+"""Copies blobs (files as in `shared_files`) from machine to machine, without passing the Ingress.
 
 Executors serve the large results of their machine, and programs serve their large arguments. Whoever needs a
-blob fetches it from an *origin*: "ADDRESS TOKEN". With keys, ZeroMQ encrypts the connection.
+blob fetches it from an *origin*: "ADDRESS TOKEN". With access keys, ZeroMQ encrypts the connection.
 
 A request is one frame. Each reply is one or more messages; a single empty one means "not here".
 
@@ -41,17 +41,20 @@ log = logging.getLogger(__name__)
 
 CHUNK_BYTES: Final = 1 << 22
 RANGE_BYTES: Final = 1 << 26
-"""For one request. A function in the server's process makes each step of its thread wait for the GIL."""
+"""The most bytes for one request.
+
+The range is large, because a function in the server's process makes each step of its thread wait for the GIL.
+"""
 CONNECT_S: Final = 3.0
 GONE_S: Final = 10
 """A connection ends when the other machine has acknowledged nothing for this time."""
 SILENT_S: Final = 60.0
-"""The same for a server whose machine answers."""
+"""A request fails if the server sends nothing for this time, although its machine answers."""
 LOOK_S: Final = 0.2
-"""Time between two looks whether the connection is still there."""
+"""The time between two checks whether the connection is still there."""
 MAX_REQUEST_BYTES: Final = 1000
 MAX_IDLE: Final = 32
-"""Connections that stay open for the next transfer."""
+"""The most connections that stay open for the next transfer."""
 
 Write = Callable[[memoryview, int, int], None]
 """Takes a chunk, its position, and the size of the blob."""
@@ -216,7 +219,7 @@ class Fetcher:
 
 
 def _new_memory(size: int) -> bytearray | mmap.mmap:
-    """Filling huge pages takes a fifth of the time."""
+    """Return memory for a blob. Large ones get huge pages, which take a fifth of the time to fill."""
     if size < CHUNK_BYTES or not hasattr(mmap, "MADV_HUGEPAGE"):
         return bytearray(size)
     memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
@@ -234,8 +237,10 @@ def _new_socket(context: zmq.Context[Socket], kind: int) -> Socket:
 
 
 def _wait(socket: Socket, event: int, timeout_s: float, waker: Waker | None = None) -> bool:
-    """Return whether an event comes in time, and before a wake. With gevent, a wait within ZeroMQ would
-    stop all threads."""
+    """Return whether an event comes in time, and before the waker is woken.
+
+    This does not wait within ZeroMQ, which would stop all threads under gevent.
+    """
     if socket.poll(0, event):
         return True
     until = time.monotonic() + timeout_s

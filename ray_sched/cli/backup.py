@@ -1,5 +1,8 @@
-"""`ray-sched backup` copies one state of the store's file while the group goes on. `ray-sched restore` puts
-such a copy in the place of a store."""
+"""The commands `backup` and `restore`.
+
+`ray-sched backup` copies one state of the store's file while the group goes on. `ray-sched restore` puts such
+a copy in the place of a store.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +62,10 @@ def write_backup(store: str, file: str) -> int:
 
 
 def restore_backup(file: str, store: str) -> str:
-    """Replace a store by a copy of `file`. Returns the new name of the store, with its log beside it; "" if
-    there was none. Raises KvsError."""
+    """Replace a store by a copy of `file`. Raises KvsError.
+
+    Returns the name under which the earlier store is kept with its log; "" if there was none.
+    """
     source, target = (os.path.realpath(os.path.expanduser(path)) for path in (file, store))
     if not os.path.isfile(source):
         raise KvsError(f"there is no file {file}; name a file that `ray-sched backup` has written")
@@ -106,7 +111,7 @@ def _copy_beside(source: str, target: str) -> Iterator[str]:
 
 
 def _copy(reader: sqlite3.Connection, draft: str) -> Exception | None:
-    """Return the error if the copy cannot be written: `snapshot` would report it as one of the source."""
+    """Copy a store. A write error is returned, because `snapshot` would blame the source for it."""
     size: int = reader.execute(
         "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     ).fetchone()[0]

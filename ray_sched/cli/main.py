@@ -39,12 +39,11 @@ _timeout = click.option(
 
 
 _MEANT: Final = {"start": "up", "worker": "up", "stop": "down"}
-"""Our commands for those that other programs have."""
+"""Our commands for the names that other programs use."""
 
 
 class _Commands(click.Group):
-    """Prints errors in one line. The exit code is 2 for a value that is not allowed, and 1 for other
-    errors."""
+    """Prints errors in one line. The exit code is 2 for a value that is not allowed, and otherwise 1."""
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         if args and args[0] in _MEANT and not ctx.resilient_parsing:

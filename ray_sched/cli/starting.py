@@ -39,7 +39,7 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def start(config: Config, detach: bool) -> int:
-    """Start a group and return the exit code: when it has stopped, or, with `detach`, when it is ready.
+    """Start a group, and return the exit code once it has stopped. With `detach`, return when it is ready.
 
     A signal to this process stops the group; a second one does so at once. A group that is detached in an
     existing Ray cluster has no supervisor.
@@ -85,8 +85,7 @@ def _watch(
 
 @contextlib.contextmanager
 def _signals_interrupt() -> Iterator[None]:
-    """Raise KeyboardInterrupt for signals that end a process, even for a SIGINT that the shell has
-    ignored."""
+    """Raise KeyboardInterrupt for signals that end a process, even for a SIGINT that the shell ignores."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt

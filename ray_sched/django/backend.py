@@ -35,7 +35,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         """The queues whose limits were set."""
 
     def validate_task(self, task: Any) -> None:
-        """Django calls this for each new task. So an executor that imports an app finds the app's tasks."""
+        """Validate a new task. On an executor that imports an app, also declare the task as a function."""
         super().validate_task(task)
         if declarations.collected is not None and task.module_path not in declarations.collected:
             declared.function(function_of(task), name=task.module_path)
@@ -101,7 +101,7 @@ def _add_end(result: Any, job: Job, client: Client) -> None:
 
 
 def _class_of(error: BaseException | None, job: Job) -> type[BaseException]:
-    """Futures raise an ExecutionError in place of errors that would end their program, such as SystemExit."""
+    """Return the class of a job's error. A future has an ExecutionError in place of, say, SystemExit."""
     named = getattr(builtins, (job.error or "").partition(":")[0], None)
     if type(error) is ExecutionError and isinstance(named, type) and issubclass(named, BaseException):
         return named

@@ -22,7 +22,7 @@ class TaskQueue(NamedTuple):
 
 
 class TaskQueues:
-    """The constructor raises ImproperlyConfigured. Without `names`, all queues are allowed."""
+    """The options of each queue. Raises ImproperlyConfigured. Without `names`, all queues are allowed."""
 
     def __init__(self, alias: str, names: Collection[str], options: Mapping[str, Any]) -> None:
         self._alias = alias

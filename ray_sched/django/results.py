@@ -38,7 +38,7 @@ class Enqueued(NamedTuple):
         return cls(task.using(**parts["using"]), parts["args"], parts["kwargs"], parts["at"])
 
     def result(self, id: str, status: str, attempts: int = 0, started_at: datetime | None = None) -> Any:
-        """Raises TypeError if the arguments are not JSON."""
+        """Return the task's `TaskResult`. Raises TypeError if the arguments are not JSON."""
         return base.TaskResult(
             task=self.task,
             id=id,

@@ -1,9 +1,9 @@
 """The relay, for clients that accept no connections: everything goes over the one they open.
 
-A session is a client's second half. It has the sockets that the client would have itself: one for each port
-of the scheduler that it uses, one for results, and two for answers of the key-value store. So the
-scheduler, the executors and the store treat it as any client, with the same rules for each port.
-`wire/relay_protocol.py` describes the messages between the halves.
+A session acts for one client. It has the sockets that the client would have itself: one for each port of the
+scheduler that it uses, one for results, and two for answers of the key-value store. So the scheduler, the
+executors and the store treat it as any client, with the same rules for each port. `wire/relay_protocol.py`
+describes the messages between client and session.
 
 The relay never looks into messages. It has a thread of its own, in the process of the StatsReporter, which
 has little to do.
@@ -58,17 +58,19 @@ from ray_sched.wire.sockets import (
 log = logging.getLogger(__name__)
 
 BATCH: Final = 64
-"""Messages that are taken from one socket before the next one."""
+"""How many messages are taken from one socket before the next one is read."""
 SWEEP_S: Final = 5.0
 """How often the relay finds out which clients are gone."""
 GONE_S: Final = 30.0
-"""A client whose connection was closed may come back for this time. Then the scheduler sees it as gone, and
-decides as in `core/calls/programs.py`."""
+"""A client whose connection was closed may come back within this time.
+
+After that, the scheduler sees it as gone, and decides as in `core/calls/programs.py`.
+"""
 KEPT_S: Final = 12 * 3600.0
 """How long results are kept for a client that is gone: its computer may sleep."""
 MAX_SOCKETS: Final = 50_000
 SERVERS: Final = 64
-"""Addresses to which the relay is connected for others: servers of the store, and clients to reach."""
+"""The most addresses to which the relay is connected: servers of the store, and clients to reach."""
 STORAGE_PORTS: Final = range(ports.KVS_STORAGE, ports.KVS_ROUTING)
 ROUTING_PORTS: Final = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
 
@@ -82,7 +84,7 @@ class _Client:
         """The present connection; empty if there is none."""
         self.gone_at = 0.0
         self.requests: dict[int, Socket] = {}
-        """By port of the scheduler."""
+        """The sockets for requests, by port of the scheduler."""
         self.answers: list[Socket] = []
         self.paused: set[Socket] = set()
         """Sockets that are not read until the client has confirmed more."""
@@ -92,7 +94,7 @@ class _Client:
 
 
 class Relay:
-    """Raises PortTakenError, ConfigError."""
+    """Forwards messages between clients and the group. Raises PortTakenError, ConfigError."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -115,7 +117,7 @@ class Relay:
         self._server.setsockopt(zmq.ROUTER_MANDATORY, 1)  # an error shows that a client is gone
         self._out = Channels(self._context, SERVERS, host_names=False, keys=self._keys)
         self._clients: dict[bytes, _Client] = {}
-        """By the session's id."""
+        """The clients, by the ids of their sessions."""
         self._by_peer: dict[bytes, _Client] = {}
         self._owners: dict[Socket, tuple[_Client, bytes]] = {}
         """The client of each socket, and the origin of its messages."""
@@ -144,7 +146,7 @@ class Relay:
         return len(self._clients)
 
     def _run(self) -> None:
-        """If this fails, Ray restarts the actor. The clients' sessions go on."""
+        """Run the relay's thread. If it fails, Ray restarts the actor, and the clients' sessions go on."""
         next_sweep = 0.0
         try:
             while not self._stopping:
@@ -241,8 +243,7 @@ class Relay:
             self._warnings.add("The relay dropped a message", f"{destination.decode()} takes no more")
 
     def _is_store(self, address: str) -> bool:
-        """Whether clients may connect to an address of the key-value store. The servers of an external Anna
-        may have any IP address."""
+        """Return whether an address belongs to the store. An external Anna may have any IP address."""
         if address in self._servers:
             return True
         found = ADDRESS.fullmatch(address)
@@ -290,7 +291,7 @@ class Relay:
             client.peer, client.gone_at = b"", time.monotonic()
 
     def _send_to(self, peer: bytes, *parts: bytes) -> bool:
-        """Return False if the connection was closed."""
+        """Send parts to a connection. Return False if it was closed."""
         self._readiness.check(self._server)
         try:
             _send(self._server, [peer, *parts])

@@ -39,13 +39,13 @@ class Home(NamedTuple):
     kvs_routing_ports: int
     keys: Keys | None
     read: Callable[[str], Any] | None = None
-    """Returns the value of a key. Raises KeyMissingError."""
+    """Returns the value at a store key. Raises KeyMissingError."""
     open: Callable[[Ref], Content] | None = None
     """Returns a large value. Raises OSError."""
 
 
 home: Home | None = None
-"""None if this process is not an executor."""
+"""The group of this executor; None if this process is not an executor."""
 
 
 @dataclass(eq=False, slots=True)
@@ -63,7 +63,7 @@ class Caller:
     requests: Sequence[Any] = ()
     """The calls that it runs for now: one, or a batch."""
     report_work: Callable[[Sequence[Any], Any], None] | None = None
-    """As `Reports.work_done`."""
+    """Reports the function's progress: see `Reports.work_done`."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
     polled_at: float = math.inf
@@ -123,8 +123,8 @@ def current() -> Caller | None:
 def library() -> Any:
     """Return the library of the executor that runs this function.
 
-    Its methods `put`, `counter`, `set` and `dict` are those of a `Client`. `get` returns None if the key does
-    not exist. Functions from `Client.register` get the library as their first argument.
+    Its methods `put`, `counter`, `set` and `dict` are those of a `Client`. `get` returns None if the store
+    key does not exist. Functions from `Client.register` get the library as their first argument.
 
     Raises:
         NotRunningError: No executor runs this code.
@@ -163,7 +163,7 @@ def program_of_calls() -> str:
 def held_locks() -> dict[str, tuple[str, bool]]:
     """Return the locks of this thread's calls, and of the calls that have made them and may wait for them.
 
-    Each comes with the id of its call, and with whether that is one of this thread.
+    Each lock comes with the id of its call, and with whether that call belongs to this thread.
     """
     function, locks = current(), {}
     for request in function.requests if function is not None else ():
@@ -205,7 +205,7 @@ def pause_for_polling() -> float:
 
 
 _awaiting: set[contextlib.ExitStack] = set()
-"""Keeps garbage collection from ending these waits: it may run in a thread that holds the executor's lock."""
+"""The open waits. Garbage collection must not end them: it may run with the executor's lock held."""
 
 
 class Awaited(Generic[T]):

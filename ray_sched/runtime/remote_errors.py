@@ -34,7 +34,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 _OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 MAX_TRACEBACK: Final = 20_000
-"""Characters. Of a longer traceback, the end is sent."""
+"""The most characters of a traceback. Of a longer one, the end is sent."""
 MAX_LINE: Final = MAX_TRACEBACK // 2
 _HASH: Final = re.compile(GENERATED_MARK + r"[0-9a-f]{12}(?:\Wb\d+w\d+r\d+p\w*)?")
 """The generated part of a name. It may end with the function's settings."""
@@ -150,8 +150,7 @@ def is_ours(file: str, function: str) -> bool:
 
 
 def trace_of(error: BaseException) -> str:
-    """Return the traceback as text, from the user's first line on. It includes the error's causes and
-    notes."""
+    """Return the traceback as text, from the user's first line on, with the error's causes and notes."""
     try:
         frames = BaseException.__dict__["__traceback__"].__get__(error)
         while frames is not None and is_ours(

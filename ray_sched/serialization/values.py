@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAX_ERROR_BYTES: Final = 1_000_000
 """Larger values are not checked for errors."""
 MAX_TEXT: Final = MAX_ERROR_BYTES // 10
-"""Characters of an error's text that are sent."""
+"""The most characters of an error's text that are sent."""
 PROTOCOL: Final = 4
 """The highest pickle protocol that all original programs can read. Those on Python 3.8 or later write 5."""
 _STRINGS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
@@ -237,7 +237,7 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
 
 
 def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
-    """As `dumps` for numbers, and for short texts and bytes; None for other objects."""
+    """Serialize a number, a short text or short bytes, as `dumps` does. Return None for other objects."""
     kind = type(obj)
     if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
         return None
@@ -287,7 +287,7 @@ def forms_of(obj: Any) -> list[bytes]:
 
 
 def dumps_as_original(obj: Any) -> bytes:
-    """As `dumps`, but with the bytes that original programs write on Python 3.8 or later.
+    """Serialize an object into the bytes that original programs write on Python 3.8 or later.
 
     They pickle with protocol 5, and do not pickle bytes. Raises what pickling the object raises.
     """
@@ -363,8 +363,10 @@ def _unpickle(body: bytes) -> Any:
 
 
 def _runs_code(body: bytes) -> bool:
-    """Return whether the bytes are a complete pickle that names a class or function, which may raise
-    anything."""
+    """Return whether the bytes are a complete pickle that names a class or function.
+
+    Loading such a pickle may raise any exception.
+    """
     try:
         names = {opcode.name for opcode, _, _ in pickletools.genops(body)}
     except (ValueError, Warning):

@@ -29,7 +29,7 @@ from ray_sched.wire.ports import MAX_THREADS
 
 
 class SimulatedGroup:
-    """`stored_dags` are the DAGs in the key-value store, by name."""
+    """A simulated group. `stored_dags` are the DAGs in the key-value store, by name."""
 
     def __init__(
         self,

@@ -13,9 +13,9 @@ from ray_sched.wire.codec import parse, parse_text
 
 STORED, WATCH, PROGRESS = b"stored:", b"watch:", b"running:"
 RESEND: Final = b"resend:"
-"""The call waits for arguments that are all in the message (`Batch.replaces`)."""
+"""The scheduler asks for the call's arguments again, all within the message (`Batch.replaces`)."""
 KEEP: Final = b"keep:"
-"""The same, but they may be in the store."""
+"""The scheduler asks for the call's arguments again, in the message or in the store."""
 FREE: Final = b"free:"
 """The call will not run again, so its program may remove the files of its arguments."""
 _BLOB: Final = cb.Value(blob=cb.BlobRef(size=1)).SerializeToString()[:2]
@@ -38,12 +38,12 @@ def will_be_at(key: str) -> bytes:
 
 
 def running(progress: cb.Progress) -> bytes:
-    """For clients of 0.2. Others get it in `Answers.progress`."""
+    """Return the answer with progress for a client of 0.2. Others get it in `Answers.progress`."""
     return PROGRESS + progress.SerializeToString()
 
 
 def stored_key(answer: bytes) -> str:
-    """Return the key that `stored_at` got; "" for other answers. Raises BadMessageError."""
+    """Return the store key that `stored_at` got; "" for other answers. Raises BadMessageError."""
     return parse_text("key", answer[len(STORED) :]) if answer.startswith(STORED) else ""
 
 
@@ -62,7 +62,7 @@ def is_blob(answer: bytes) -> bool:
 
 
 def blob_in(answer: bytes) -> cb.BlobRef:
-    """Raises BadMessageError."""
+    """Return the reference to the large result in an answer. Raises BadMessageError."""
     return parse(cb.Value, answer).blob
 
 

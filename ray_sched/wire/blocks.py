@@ -15,7 +15,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 
 PREFIX: Final = b"block:"
-"""No `Arguments` and no `Value` begins like that."""
+"""The prefix of a block. No serialized `Arguments` or `Value` begins with it."""
 MARK: Final = "+"
 MAX_ITEMS: Final = 1000
 
@@ -30,7 +30,7 @@ def joined(items: Sequence[bytes]) -> bytes:
 
 
 def items_in(content: bytes) -> list[bytes]:
-    """Undo `joined`. Raises BadMessageError."""
+    """Return the items that `joined` has put together. Raises BadMessageError."""
     return parse(pb.Block, content[len(PREFIX) :]).items[:] if is_block(content) else [content]
 
 

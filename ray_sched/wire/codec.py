@@ -21,19 +21,21 @@ from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 WANTS_REASON: Final = b"ray_sched:reason"
 
 PROGRAM: Final = b"ray_sched:program "
-"""A connect request that begins with this reports a program. Then come its id, the address for its results,
-and its name, with spaces between them. See `core/calls/programs.py`."""
+"""The prefix of a connect request that reports a program: see `core/calls/programs.py`.
+
+The program's id, the address for its results, and its name follow, with spaces between them.
+"""
 GOODBYE: Final = b"ray_sched:goodbye "
 """A connect request that begins with this reports the end of a program. Then comes the program's id."""
 
 BATCH_CALLS: Final = 500
-"""Calls in one request."""
+"""The most calls in one request."""
 BATCH_BYTES: Final = 30_000
-"""A message with so many bytes takes no further call, and a larger call travels alone."""
+"""A message with this many bytes is full. A larger call travels alone."""
 MAX_UNREAD_ITEMS: Final = 256
-"""A generator pauses while its caller has not read so many items..."""
+"""A generator pauses while this many of its items are unread."""
 MAX_UNREAD_BYTES: Final = 1 << 22
-"""...or bytes."""
+"""A generator also pauses while this many bytes of its items are unread."""
 ACCEPTED: Final = bytes(8)
 """Requests with a `reply_to` have an 8-byte number in their envelope. A reply with this number lists the
 numbers of all requests that were accepted since the last such reply."""
@@ -74,13 +76,13 @@ ERRORS: Final[dict[int, type[errors.RefusedError]]] = {
 """The exception that clients raise for a code."""
 
 _BODIES: Final = frozenset(("arguments", "function_args", "signature"))
-"""Fields that only the size of their message limits."""
+"""Fields that are limited only by the size of their message."""
 
 M = TypeVar("M", bound=Message)
 
 
 def parse(kind: type[M], body: bytes) -> M:
-    """Raises BadMessageError if the bytes are not a message of that type."""
+    """Return the message of this type in the bytes. Raises BadMessageError if there is none."""
     try:
         return kind.FromString(body)
     except DecodeError as error:
@@ -115,8 +117,10 @@ def too_long(what: str, text: str, limit: int) -> errors.BadMessageError:
 
 
 def check_texts(message: Message, limit: int) -> None:
-    """Raise BadMessageError if a text in a message, or in one within it, has more than `limit` bytes. A
-    call's `key` may be longer."""
+    """Raise BadMessageError if a text at any depth of a message has more than `limit` bytes.
+
+    An idempotency key may be longer.
+    """
     for field, text in _texts(message):
         most = MAX_CALL_KEY_BYTES if field == "key" else limit
         if is_too_long(text, most):

@@ -1,5 +1,7 @@
-"""The kinds of executors in messages. Original programs know two. The settings may add others, and each
-release of an app is one."""
+"""The kinds of executors in messages.
+
+Original programs know two. The settings may add others, and each release of an app is one.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ CPU: Final = "cpu"
 GPU: Final = "gpu"
 BUILT_IN: Final = (CPU, GPU)
 _RELEASE_MARK: Final = "@"
-"""The settings allow it in no name of a kind."""
+"""Marks the kind of a release. The settings do not allow this character in the name of a kind."""
 
 
 def of_release(app: str, number: int) -> str:

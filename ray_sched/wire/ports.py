@@ -37,7 +37,8 @@ SCHEDULER_UPDATE: Final = 5008
 PIN_ACCEPT: Final = 5010
 CONTINUATION: Final = 5011
 
-# Who may connect to a port if the group requires keys (see `curve.py`). Each includes the group's own actors.
+# Who may connect to a port if the group requires access keys (see `curve.py`). Each includes the group's own
+# actors.
 CLIENTS: Final = "clients"
 FROM_EXECUTORS: Final = "from-executors"
 FROM_GROUP: Final = "from-group"
@@ -92,11 +93,16 @@ KVS_CLIENT_OFFSETS: Final = KVS_CLIENT_ADDRESS - KVS_CLIENT_RESPONSE
 
 
 OWN_PORTS: Final = range(20_000, 30_000, 8)
-"""The first ports of threads for which a layout has no room. They are below the ports that Linux gives to
-clients, and above those of Ray's workers."""
+"""The first port of each thread for which a layout has no room.
+
+These ports are below those that Linux gives to clients, and above those of Ray's workers.
+"""
 FIRST_PLACED: Final = 1000
-"""Executors that Ray places have thread numbers from here on. No other executor of the Ray cluster has the
-same one, so that their names need no address, which is not known before they run."""
+"""The first thread number of the executors that Ray places.
+
+Each such number is unique in the Ray cluster. So an executor's name needs no address, which is not known
+before it runs.
+"""
 MAX_THREADS: Final = 1_000_000
 
 
@@ -130,7 +136,7 @@ class Layout:
         return OWN_PORTS[tid % len(OWN_PORTS)] + self.bases.index(base)
 
     def address(self, host: str) -> str:
-        """Return what `tcp` needs to know of a group's host."""
+        """Return a group's host as `tcp` takes it: with the connect port, unless that is the classic one."""
         return host if self.connect == CONNECT else f"{host}:{self.connect}"
 
 
@@ -139,7 +145,7 @@ WIDE: Final = Layout("wide", 4000, 4150, 4300, 4450, 4600, 4750, 5500, threads=1
 HIGH: Final = Layout(
     "high", 30_000, 30_150, 30_300, 30_450, 30_600, 30_750, 31_500, threads=150, connect=31_000
 )
-"""As `WIDE`, but all ports are 26,000 higher. Original programs do not know them."""
+"""The layout `WIDE` with all ports 26,000 higher. Original programs do not know these ports."""
 EXECUTOR: Final = (
     Port(CLASSIC.pin, "pin", False, FROM_GROUP, is_small=True),
     Port(CLASSIC.unpin, "unpin", False, FROM_GROUP, is_small=True),
@@ -149,14 +155,16 @@ EXECUTOR: Final = (
     Port(CLASSIC.depart, "depart", False, FROM_GROUP, is_small=True),
     Port(CLASSIC.user_message, "user_message", False, FROM_EXECUTORS),
 )
-"""The purposes are the names of the fields of a `Layout`. Twice the `max_message_bytes` is allowed here."""
+"""The ports of an executor. Each purpose names a field of `Layout`.
+
+These ports take messages of up to twice `max_message_bytes`.
+"""
 
 LAYOUTS: Final = {layout.name: layout for layout in (CLASSIC, WIDE, HIGH)}
 
 
 def blob_port(tid: int) -> int:
-    """Return the port at which an executor serves large results, in every layout: the last of its
-    `OWN_PORTS`."""
+    """Return the port at which an executor serves large results: the last of its `OWN_PORTS`."""
     return OWN_PORTS[tid % len(OWN_PORTS)] + OWN_PORTS.step - 1
 
 
@@ -171,7 +179,7 @@ def check_executor_address(ip: str, tid: int) -> None:
 
 
 def endpoint(host: str, port: int) -> tuple[str, int]:
-    """Return where something listens whose classic port this is. `host` may be `HOST:PORT` (see above)."""
+    """Return the IP address and the real port for a classic port. `host` may be `HOST:PORT`."""
     ip, _, connect = host.partition(":")
     return ip, port + int(connect) - CONNECT if connect else port
 

@@ -33,8 +33,7 @@ def has_epoll() -> bool:
 
 
 def has_message(socket: Socket) -> bool:
-    """Return whether a message can be received. Trying to receive costs three times as much if there
-    is none."""
+    """Return whether a message can be received. A failed receive would cost three times as much."""
     return bool(int(_get_option(socket, _EVENTS)) & _POLLIN)
 
 
@@ -151,11 +150,11 @@ class Readiness:
         return self.take(self.poll(timeout_s))
 
     def poll(self, timeout_s: float | None) -> list[tuple[int, int]]:
-        """The first half of `wait`. It changes nothing, so other threads may use the sockets meanwhile."""
+        """Wait as `wait` does, but change nothing, so that other threads may use the sockets meanwhile."""
         return self._epoll.poll(0 if self.unread else timeout_s)
 
     def take(self, polled: list[tuple[int, int]]) -> tuple[list[Socket], bool]:
-        """The second half of `wait`."""
+        """Return the sockets to read after `poll`, and whether the waker was woken."""
         ready, self.unread = self.unread, {}
         woken = False
         for fd, _ in polled:

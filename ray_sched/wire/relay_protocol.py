@@ -29,7 +29,7 @@ from ray_sched.wire.sizes import MAX_VALUE_BYTES
 HELLO: Final = b"hello"
 WELCOME: Final = b"welcome"
 GOODBYE: Final = b"goodbye"
-"""The client needs its session no longer."""
+"""The client no longer needs its session."""
 REACH: Final = b"reach "
 """A request to the relay: connect to this address of the client, and send `REACHED` there."""
 REACHED: Final = b"", b"reached"
@@ -43,11 +43,14 @@ _HEADER: Final = struct.Struct("<QQ")
 _LENGTH: Final = struct.Struct("<Q")
 
 MAX_MESSAGE_BYTES: Final = MAX_VALUE_BYTES + (1 << 20)
-"""ZeroMQ closes the connection of who sends more. A message that is sent again would close the next one."""
+"""ZeroMQ closes the connection of a peer that sends more. Sending it again would close the next one."""
 MAX_UNCONFIRMED: Final = 512
 MAX_UNCONFIRMED_BYTES: Final = 1 << 21
-"""While the messages without confirmation are more than this, others wait where they can overtake each other:
-what was sent delays all that follows."""
+"""The limits for unconfirmed messages.
+
+Further messages wait in their own sockets, where they can overtake each other. A message that was sent delays
+all that follow it.
+"""
 CONFIRM_AFTER: Final = 32
 CONFIRM_AFTER_BYTES: Final = 1 << 18
 """After so many messages or bytes, a side confirms them even if it has nothing else to send."""
@@ -55,14 +58,14 @@ CONFIRM_AFTER_BYTES: Final = 1 << 18
 
 class Message(NamedTuple):
     number: int
-    """From 1 on; 0 for a message that is not sent again."""
+    """The message's number, from 1 on; 0 for a message that is not sent again."""
     received: int
     """The number of the last message that its sender has received."""
     parts: list[bytes]
 
     @classmethod
     def parse(cls, raw: bytes) -> Message:
-        """Raises BadMessageError."""
+        """Return the message in these bytes. Raises BadMessageError."""
         parts, at = [], _HEADER.size
         try:
             number, received = _HEADER.unpack_from(raw)
@@ -107,7 +110,10 @@ class RelaySession:
         )
 
     def next(self, parts: Iterable[bytes]) -> bytes:
-        """Return a message that arrives. Raises BadMessageError if it is too large."""
+        """Return the next numbered message, and keep it until it is confirmed.
+
+        Raises BadMessageError if it is too large.
+        """
         message = self._pack(self._sent + 1, parts)
         if len(message) > MAX_MESSAGE_BYTES:
             raise BadMessageError(f"a message of {len(message)} bytes: the limit is {MAX_VALUE_BYTES}")

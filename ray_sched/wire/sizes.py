@@ -10,14 +10,14 @@ from typing import Final
 MAX_NAME_BYTES: Final = 1024
 """Every name and id, and any other text that describes a call."""
 MAX_CALL_KEY_BYTES: Final = 1 << 16
-"""The option `key`. Programs put URLs and queries there."""
+"""An idempotency key. Programs put URLs and queries there."""
 MAX_STORE_KEY_BYTES: Final = 1 << 20
-"""A key of the store. That of an entry of a shared dictionary contains the entry."""
+"""A store key. The store key of an entry of a shared dictionary contains the entry."""
 MAX_CONTROL_BYTES: Final = 1 << 22
 """A message that is not a call, a function, a DAG or a result."""
 MAX_MESSAGE_BYTES: Final = 1 << 28
 """A call, a function or a DAG, unless `scheduler.max_message_bytes` is set."""
 MAX_VALUE_BYTES: Final = 1 << 29
-"""The largest message with a result or a stored value. ZeroMQ closes the connection of who sends more."""
+"""The largest message with a result or a stored value. ZeroMQ disconnects a peer that sends more."""
 MAX_HTTP_HEAD_BYTES: Final = 1 << 18
-"""Browsers send the cookies of all servers on a host, so h11's limit of 16 KiB is too low."""
+"""The head of an HTTP request. Browsers send all cookies of a host, so h11's 16 KiB is too little."""
