@@ -26,8 +26,8 @@ from typing import Final
 
 import zmq
 
-# It keeps the memory of messages that are sent without a copy, and lets go of it at the exit. Imported now,
-# it does that after the exit handlers of clients, during which a server still sends.
+# This module keeps the memory of messages that are sent without a copy, and frees it at the exit. It is
+# imported now, so that this happens after the exit handlers of clients, during which a server still sends.
 import zmq.utils.garbage
 
 from ray_sched.blobs import shared_files

@@ -83,9 +83,9 @@ def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> 
 def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: Any) -> None:
     """Cancel calls, all calls of a program, or the jobs that match filters, even those that run already.
 
-    ID is `future.id` in the program that made the call, its key, or the program's id in `ray-sched status`. A
-    running call ends with its executor's process, which is then restarted. If nothing matches that waits or
-    runs, the command exits with 1.
+    ID is one of these: `future.id` in the program that made the call, the call's idempotency key, or a
+    program's id from `ray-sched status`. A running call ends with its executor's process, which is then
+    restarted. If no waiting or running call matches, the command exits with 1.
     """
     _check_either(ids, filters)
     with connect_to(host, keys) as client:

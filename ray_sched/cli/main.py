@@ -280,8 +280,8 @@ def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
 def why(name: str, host: str | None, address: str | None, as_json: bool) -> None:
     """Show what happened to a call, a DAG, a function or an executor.
 
-    NAME is the id of a call or the key of its result, the name of a DAG or a function, or an executor as
-    IP:THREAD.
+    NAME is the id of a call or the store key of its result, the name of a DAG or a function, or an executor
+    as IP:THREAD.
     """
     from ray_sched.cli import trace_report
 
@@ -296,7 +296,7 @@ def why(name: str, host: str | None, address: str | None, as_json: bool) -> None
 
 @main.group()
 def keys() -> None:
-    """Create keys for clients, if only clients with keys may connect."""
+    """Create access keys, for a group that admits only clients with such keys."""
 
 
 @keys.command("new")
@@ -311,9 +311,9 @@ def keys() -> None:
     help="Folder with the keys of the group.",
 )
 def keys_new(name: str, folder: Path) -> None:
-    """Create the keys of a client.
+    """Create the access keys of a client.
 
-    Creates the keys of the group, too, if the folder has none. A group uses them if the setting
+    Creates the access keys of the group, too, if the folder has none. A group uses them if the setting
     security.curve names the folder.
     """
     from ray_sched.cli import key_files

@@ -70,7 +70,7 @@ class OwnGroup(Protocol):
     """A group that ends with its client."""
 
     host: str
-    """Its address, for `ray-sched status --host`."""
+    """The group's address, for `ray-sched status --host`."""
 
     @property
     def url(self) -> str:
@@ -220,8 +220,8 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
     ) -> Iterator[Any]:
         """Call a function for each item on the executors, and return an iterator over the results, in order.
 
-        The calls start at once, and get the values that the program has now. From an iterator, at most 10,000
-        items or 256 MB are read ahead of the results that you have taken. So it may be endless.
+        The calls start at once, and get the values that the program has now. By default, an iterator is read
+        up to 10,000 items or 256 MB ahead of the results that you have taken. So it may be endless.
 
         Args:
             fn: Any function.

@@ -44,7 +44,7 @@ class _Parts(NamedTuple):
     """The kind of executor for each function."""
     links: list[tuple[str, str]]
     inputs: dict[str, list[int]]
-    """As `_Registration.inputs`."""
+    """For each function that gets arguments of the DAG, their positions."""
 
 
 def _links_between(calls: list[tracing.TracedCall], function_of: dict[int, str]) -> list[tuple[str, str]]:

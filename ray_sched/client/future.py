@@ -166,7 +166,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     @property
     def _waiters(self) -> Any:  # type: ignore[override]
-        """For `concurrent.futures.wait` and `as_completed`, which hold the lock."""
+        """The waiters of `concurrent.futures.wait` and `as_completed`, which hold the lock."""
         if self._waiting == ():
             self._waiting = _Waiters()
             if self.locks:

@@ -65,7 +65,7 @@ class Job:
     traceback: str | None
     """The traceback of that error."""
     key: str | None
-    """Its idempotency key, the option `key`."""
+    """The job's idempotency key, the option `key`."""
     schedule: str | None
     """The name of the schedule that has made it."""
     progress: Progress | None = None
@@ -85,7 +85,7 @@ class Schedule:
     function: str
     """The name of its function or DAG."""
     cron: str
-    """Its cron expression."""
+    """The schedule's cron expression."""
     timezone: str
     """The time zone of that expression."""
     next_at: datetime | None

@@ -50,7 +50,7 @@ LEAST_BLOCKS: Final = 10
 LEAST_CHUNKS: Final = 100
 """With a `chunksize`, at least this many blocks are read ahead, because each goes to one executor."""
 LEAST_ROUND: Final = 200
-"""The calls for at least about this many constant items are made together."""
+"""About this many constant items form a round, whose calls are made together."""
 COUNT_S: Final = 1.0
 """From this age on, the web page shows how far a map is."""
 COUNTED_PER_S: Final = 100_000

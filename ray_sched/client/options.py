@@ -32,9 +32,9 @@ class Where(enum.Flag):
 
     NOWHERE = 0
     HTTP = enum.auto()
-    """As a parameter of a request."""
+    """The option can be a parameter of an HTTP request."""
     DASK = enum.auto()
-    """As a keyword of `compute`."""
+    """The option can be a keyword of Dask's `compute`."""
     BY_NAME = enum.auto()
     """Callers that know only a function's name get the option from its decorator."""
     ALL = HTTP | DASK | BY_NAME
@@ -43,10 +43,10 @@ class Where(enum.Flag):
 class Option(NamedTuple):
     values: Values
     wire_name: str
-    """Its field of `CallOptions`."""
+    """The option's field in `CallOptions`."""
     places: Where
     meaning: str
-    """For the manual. OpenAPI gets the first sentence."""
+    """The option's description for the manual. OpenAPI gets the first sentence."""
 
 
 def _option(default: T, values: Values, wire_name: str, places: Where, meaning: str) -> T:

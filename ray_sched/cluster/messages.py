@@ -17,7 +17,7 @@ Send = tuple[str, int, str, bytes]
 """A message that the Ingress sends for the Policy: the executor's IP address and thread, kind, and bytes."""
 
 Known = tuple[list[tuple[Status, float]], dict[str, list[str]]]
-"""Snapshot of the executors: their last statuses with times, and the cached keys by IP address."""
+"""Snapshot of the executors: their last statuses with times, and the cached store keys by IP address."""
 
 
 # --- events from the Ingress to the Policy ---

@@ -101,7 +101,10 @@ def _add_end(result: Any, job: Job, client: Client) -> None:
 
 
 def _class_of(error: BaseException | None, job: Job) -> type[BaseException]:
-    """Return the class of a job's error. A future has an ExecutionError in place of, say, SystemExit."""
+    """Return the class of a job's error.
+
+    Futures raise an ExecutionError in place of errors that would end their program, such as SystemExit.
+    """
     named = getattr(builtins, (job.error or "").partition(":")[0], None)
     if type(error) is ExecutionError and isinstance(named, type) and issubclass(named, BaseException):
         return named

@@ -53,7 +53,7 @@ all that follow it.
 """
 CONFIRM_AFTER: Final = 32
 CONFIRM_AFTER_BYTES: Final = 1 << 18
-"""After so many messages or bytes, a side confirms them even if it has nothing else to send."""
+"""After this many messages or bytes, a side confirms them even if it has nothing else to send."""
 
 
 class Message(NamedTuple):

@@ -44,7 +44,7 @@ LAST_REQUEST_S: Final = 1.0
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25
 """The pauses between requests for a result that is being copied or made again."""
 UNREACHABLE_S: Final = 600.0
-"""For this time, a server that could not be reached is not tried again."""
+"""A server that could not be reached is not tried again for this time."""
 CHECK_S: Final = 30.0
 """Period in which a client with large results finds out whether the scheduler has restarted."""
 

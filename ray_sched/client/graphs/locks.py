@@ -25,11 +25,11 @@ _OF_THREADS: Final = {type(threading.Lock()): False, type(threading.RLock()): Tr
 """The types of the locks of `threading`, and whether each is reentrant."""
 _XARRAY: Final = "xarray.backends.locks"
 _PROGRAM: Final = uuid.uuid4().hex
-"""With the process id and an address, it names an object in the whole group."""
+"""A random id. With the process id and an address, it names an object in the whole group."""
 
 
 def is_instance(obj: Any, module: str, name: str) -> bool:
-    """As `isinstance`, for a class whose module may not be imported."""
+    """Return `isinstance` of a class whose module may not be imported, without importing it."""
     return issubclass(type(obj), getattr(sys.modules.get(module), name, ()))
 
 

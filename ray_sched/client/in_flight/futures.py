@@ -80,7 +80,7 @@ class Futures:
     # --- cancelling ---
 
     def _cancel(self, future: Future[Any], force: bool) -> bool:
-        """For `Future.cancel`: return whether the call was cancelled."""
+        """Cancel a future's call, and return whether that has worked. This implements `Future.cancel`."""
         sent = self._table.sent.get(future.id)
         call = self._table.unfinished.get(future, sent)
         if call is None or self.is_forked or (sent and not self._channel.can_cancel()):

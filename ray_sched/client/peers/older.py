@@ -60,7 +60,10 @@ def peer_of(about: str) -> Peer:
 
 
 def own_peer(*, is_durable: bool = False) -> Peer:
-    """Return the peer for an actor of a group. It starts before any executor, so originals may join."""
+    """Return the peer for an actor of a group.
+
+    The actor starts before any executor, and original executors may join later.
+    """
     return MixedPeer(is_durable=is_durable)
 
 
@@ -187,7 +190,7 @@ class OriginalChannel(Channel):
 
 
 class _NoAnswers(AnswerStream):
-    """Only checks that the scheduler still replies."""
+    """An answer stream that only checks that the scheduler still replies."""
 
     def confirm(self, wait_s: float = 0.0) -> None:
         """Do nothing: a confirmation would crash an original scheduler."""

@@ -1,6 +1,6 @@
 """Finds the ports of a scheduler: the classic ones, those of the layout `high`, or only that of its relay.
 
-The same probe tells whether a scheduler that was down is back.
+The same probe shows whether a scheduler that was down is back.
 """
 
 from __future__ import annotations

@@ -19,9 +19,6 @@ _REASONS: Final[dict[int, str]] = {
 """The reasons for the error codes of original schedulers, which send none."""
 
 
-"""In the names of functions and DAGs without a public name."""
-
-
 def response_in(
     reply: list[bytes] | RaySchedError, what: str, invalid: type[RefusedError] = RefusedError
 ) -> cb.GenericResponse:

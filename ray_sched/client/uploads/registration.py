@@ -74,7 +74,7 @@ class Registration:
         captured: Captured | None = None,
         kind: str = "",
     ) -> None:
-        """`wrap` makes the function that executors run. `kind` is the executor for other programs' calls.
+        """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
         `captured` is what the function refers to, if that is known.
         """

@@ -293,7 +293,7 @@ class _Memory:
     def __init__(self, buffers: Sequence[memoryview]) -> None:
         """Put the buffers into files that copies can map. Raises OSError if memory is full."""
         self._places: list[tuple[int, slice]] = []
-        """For each array, an open file and the place in it."""
+        """For each array, an open file and the array's place in that file."""
         own = end = 0
         for buffer in buffers:
             with suppress(OSError):  # large variables are in files already

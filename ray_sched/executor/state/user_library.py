@@ -80,7 +80,7 @@ class UserLibrary:
         """Store a value, and return True; in a function of an original client, `{key: True}`.
 
         `ref` is the original name of `key`. Raises as `get` does, what pickling the value raises, and
-        LatticeMismatchError if the key holds a counter or a set.
+        LatticeMismatchError if the store key holds a counter or a set.
         """
         if value is _NOT_GIVEN or (key is _NOT_GIVEN) == (ref is _NOT_GIVEN):
             raise TypeError("put takes one key and a value: put(key, value)")

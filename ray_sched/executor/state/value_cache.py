@@ -67,7 +67,7 @@ class ValueCache:
         self._files = files
         self._changes = changes
         self._current: OrderedDict[str, tuple[Count | None, int]] = OrderedDict()
-        """The store's counter and the timestamp of each key's value when it was read or checked last."""
+        """For each store key: the change counter and the value's timestamp at the last read or check."""
         self._prepared: dict[str, CachedValue] = {}
         """Files that are mapped already, for the next call."""
         self._small: dict[str, LWW] = {}
