@@ -22,7 +22,7 @@ from ray_sched.wire.answer_forms import stored_key
 STORE_WAIT_S: Final = 1.0
 """Our key-value store answers when there is a result, or after this time."""
 FIRST_POLL_S: Final = 0.0005
-"""An Anna answers at once, so the key is read again after this time, which grows to `LONGEST_POLL_S`."""
+"""Anna answers at once, so the store is asked again after this pause. It grows to `LONGEST_POLL_S`."""
 LONGEST_POLL_S: Final = 0.02
 
 
