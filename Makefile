@@ -2,7 +2,8 @@
 #   make demo          start a cluster, run functions and a DAG, stop it
 #   make check         check style, types, generated code and documentation
 #   make docs          build the documentation: build/site/index.html
-#   make test          run all tests (ARGS="-k name" for some)
+#   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" for some, slow or not)
+#   make test-slow     run the tests that are marked `slow`, and test-metrics
 #   make test-local    run the tests of Ray's local mode, with the last Ray that has it
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
@@ -46,7 +47,7 @@ LOCAL_VENV := .venv-local-mode
 LOCAL_TESTS := tests/local_mode tests/core/calls/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
 
 METRICS_VENV := .venv-metrics
-TOUR := tests/nodes/test_tour.py
+METRICS_TESTS := tests/metrics/test_endpoint.py tests/nodes/test_tour.py
 
 # Containers that need no Docker. `MACHINE` is a bare Debian on which `cluster.yaml` has installed the project.
 PLAYED := tests/deploy/played
@@ -78,34 +79,42 @@ PROTOC := $(BIN)/protoc -Iproto
 GENERATED := build/proto
 PAGE := ray_sched/web/static
 
+# All tests that have no target of their own.
+SUITE := -n $(JOBS) --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
+
 # What tests need besides the environment.
-FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(METRICS_VENV)/.installed
+FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed
+FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
 
-.PHONY: prepare demo test test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
 
-prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
+prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
 
-# The tests with other versions of Ray follow all others, which use JOBS processes (tests/conftest.py). Beside these,
-# two slow cores cannot start a node within Ray's fixed 30 s.
+# The tests with other versions of Ray follow those that use JOBS processes (tests/conftest.py). Beside these, two slow
+# cores cannot start a node within Ray's fixed 30 s.
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
-	$(BIN)/python -m pytest -n $(JOBS) --ignore=$(TOUR) --ignore=$(PLAYED)
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-local test-metrics
+	$(BIN)/python -m pytest $(SUITE) -m "not slow"
+	$(MAKE) --no-print-directory test-local
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif
+
+test-slow: $(VENV)/.installed-dev $(FOR_SLOW_TESTS)
+	$(BIN)/python -m pytest $(SUITE) -m slow
+	$(MAKE) --no-print-directory test-metrics
 
 # That version of Ray leaves files open.
 test-local: $(LOCAL_VENV)/.installed
 	$(LOCAL_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(LOCAL_TESTS)
 
 test-metrics: $(METRICS_VENV)/.installed
-	$(METRICS_VENV)/bin/python -m pytest -q tests/metrics $(TOUR)
+	$(METRICS_VENV)/bin/python -m pytest -q $(METRICS_TESTS)
 
 # Print the names of all dependencies, without their bounds.
 NAMES := import importlib.metadata as m, re; print(*{re.match("[\w-]+", each)[0] for each in m.requires("ray-sched")} - {"ray-sched"})
@@ -127,7 +136,7 @@ test-latest: | $(LATEST_VENV)/bin/python
 	$(LATEST_VENV)/bin/python -m pip install --quiet --upgrade setuptools
 	$(call install-project,$(LATEST_VENV))
 	$(LATEST_VENV)/bin/python -c '$(NAMES)' | xargs $(LATEST_VENV)/bin/python -m pip install --quiet --upgrade --upgrade-strategy eager
-	RAY_SCHED_ANY_RAY=1 $(LATEST_VENV)/bin/python -m pytest -n $(JOBS) --ignore=$(TOUR) --ignore=$(PLAYED) $(ARGS)
+	RAY_SCHED_ANY_RAY=1 $(LATEST_VENV)/bin/python -m pytest $(SUITE) $(ARGS)
 
 faults: export SECONDS ?= 120
 faults: export SEED ?= 1

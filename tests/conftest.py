@@ -22,14 +22,12 @@ settings.load_profile("busy")
 
 BY_FILE = ("cli", "client", "cluster", "control", "faults", "guarantees", "ingress", "nodes", "observe")
 """Folders whose files can run at the same time, since they share neither a cluster nor an address."""
-SECOND_GROUP = ("tests/system/test_http", "tests/system/test_one_port", "tests/system/web_page")
-"""These tests get a group of their own, because one process would need too long for all of `tests/system`."""
 FIRST = (
     # The longest, so that none of them runs alone at the end.
     "tests/system",
-    SECOND_GROUP[0],
     "tests/programs",
     "tests/apps",
+    "tests/guarantees/test_results.py",
     "tests/guarantees/test_machines.py",
     "tests/guarantees/test_processes.py",
     "tests/nodes/test_elastic.py",
@@ -73,8 +71,6 @@ def without_extras() -> Iterator[None]:
 
 def part(nodeid: str) -> str:
     """Return the file or folder whose tests must run in one process: they share a cluster or addresses."""
-    if nodeid.startswith(SECOND_GROUP):
-        return SECOND_GROUP[0]
     file = PurePosixPath(nodeid.partition("::")[0])
     by_file = file.parts[1] in BY_FILE
     return str(file if by_file else PurePosixPath(*file.parts[:2]))

@@ -14,6 +14,7 @@ DEMO = Path(__file__).parents[1] / "examples" / "demo.py"
 HOST = "127.0.5.61"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
 def test_ctrl_c_stops_everything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

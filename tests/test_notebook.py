@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
 def test_the_result_and_the_prints_are_below_their_cell(tmp_path):

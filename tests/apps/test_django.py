@@ -13,7 +13,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from tests.apps.shop import DEPLOY, RunningGroup, Shop
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture

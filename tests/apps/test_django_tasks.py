@@ -13,7 +13,7 @@ from ray_sched.client.client import Client
 from tests.apps.shop import Project, RunningGroup
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 EXAMPLE = Path(__file__).parents[2] / "examples/shop"
 DEPLOY = "deploy", "shop.tasks", "--env", "DJANGO_SETTINGS_MODULE", "--setup", "django:setup"

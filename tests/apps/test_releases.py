@@ -23,7 +23,7 @@ from tests.apps.shop import ROOM, Project, RunningGroup
 from tests.commands import runs
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 ACTORS = "Executor", "Ingress", "Scheduler", "Policy", "Kvs"
 TASKS = """

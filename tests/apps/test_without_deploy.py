@@ -11,7 +11,7 @@ from tests.apps.shop import Project, RunningGroup, Shop
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 FILES = {
     "boot.py": """

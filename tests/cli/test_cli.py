@@ -188,6 +188,7 @@ def error(*args: str, host: str = HOST) -> str:
     return result.output
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     parts = [line.split()[0] for line in started if line.startswith("  ") and " ready " in line]
@@ -233,6 +234,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     assert all(word in table for word in (f"executor-{HOST}-1", f"{HOST}:0", reserved, "pair, double"))
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_logs_have_what_functions_print_and_a_running_call_is_cancelled(started: list[str]) -> None:
     def talks() -> None:
@@ -249,6 +251,7 @@ def test_logs_have_what_functions_print_and_a_running_call_is_cancelled(started:
             future.result(PATIENCE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     folder = Path(os.environ["RAY_SCHED_STATE_DIR"])
@@ -292,6 +295,7 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     assert f"Group {HOST}: " in printed("status"), "the Ray cluster and its first group still run"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_a_signal_stops_everything_while_it_starts(state: Path, start: Any) -> None:
     """`tests/faults/test_kills.py` sends SIGINT when all is ready."""
@@ -301,6 +305,7 @@ def test_a_signal_stops_everything_while_it_starts(state: Path, start: Any) -> N
     assert_nothing_left(state, "127.0.5.44")
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_a_second_signal_stops_everything_at_once(state: Path, start: Any) -> None:
     up = start("Stop it with Ctrl-C", "--host", "127.0.5.45", "--executors", "0")
@@ -313,6 +318,7 @@ def test_a_second_signal_stops_everything_at_once(state: Path, start: Any) -> No
     assert_nothing_left(state, "127.0.5.45")
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("part", ["raylet", "gcs_server"])
 def test_a_group_ends_with_its_ray_node(state: Path, start: Any, part: str) -> None:
@@ -324,6 +330,7 @@ def test_a_group_ends_with_its_ray_node(state: Path, start: Any, part: str) -> N
     assert_nothing_left(state, "127.0.5.52")
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_the_next_command_cleans_up_after_a_killed_supervisor(state: Path, start: Any) -> None:
     up = start("  ray ", "--host", "127.0.5.46", "--executors", "0")
@@ -337,6 +344,7 @@ def test_the_next_command_cleans_up_after_a_killed_supervisor(state: Path, start
     assert_nothing_left(state, "127.0.5.46")
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_a_group_ends_when_its_up_is_killed_before_it_is_detached(state: Path, start: Any) -> None:
     up = start("  ray ", "--host", "127.0.5.47", "--executors", "0", "--detach")

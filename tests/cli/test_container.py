@@ -23,6 +23,7 @@ USER = ["unshare", "--user", "--map-user=12345"]
 """The user id has no name."""
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
 def test_a_group_runs_in_a_container(tmp_path: Path) -> None:

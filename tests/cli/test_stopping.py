@@ -17,7 +17,7 @@ import ray_sched
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, run
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 HOST = "127.0.5.53"
 

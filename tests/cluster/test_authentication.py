@@ -15,7 +15,7 @@ import ray
 from ray_sched.cluster.ray_environment import OWN_CLUSTER, TOKEN
 from tests.commands import PATIENCE_S, RAY_SCHED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 HOST = "127.0.5.91"
 LIST_FUNCTIONS = """

@@ -20,7 +20,7 @@ from tests.cluster import standins
 from tests.local_cluster import local_cluster
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module", autouse=True)

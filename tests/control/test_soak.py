@@ -26,6 +26,8 @@ from tests.ingress.test_loop import CONFIG, running
 from tests.kvs.conftest import serve
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 60
 SLACK = 12
 """Connections, for example, end in their own time."""

@@ -30,7 +30,12 @@ from tests.waiting import eventually
 KILLS, JOBS = (20, 10_000) if os.environ.get("SECONDS") else (1, 400)
 SENDERS = 4
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), pytest.mark.timeout(1500)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+    pytest.mark.timeout(1500),
+]
 
 
 class Shop:

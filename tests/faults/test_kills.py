@@ -33,6 +33,7 @@ WAYS = [True, False] if os.environ.get("SECONDS") else [True]
 """Whether Ray and the command are killed in the end, too. Only `make faults` does both."""
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.cluster,
     pytest.mark.usefixtures("without_extras"),
     pytest.mark.timeout(SECONDS + 300),

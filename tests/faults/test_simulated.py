@@ -36,6 +36,8 @@ from tests.faults.simulated import simulate
 from tests.faults.simulated_table import ALL_EVENTS
 from tests.faults.simulated_world import Features
 
+pytestmark = pytest.mark.slow
+
 USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)

@@ -21,6 +21,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from tests.fuzz.inputs import Input, any_input
 from tests.fuzz.targets import TARGETS, Target
 
+pytestmark = pytest.mark.slow
+
 SECONDS: Final = float(os.environ.get("FUZZ_SECONDS", "1"))
 """For each target."""
 FIRST_SEED: Final = int(os.environ.get("FUZZ_SEED", "1"))

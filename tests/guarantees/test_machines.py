@@ -39,7 +39,7 @@ VARIABLES = {
 }
 PROGRAM = "import sys, tests.guarantees.test_machines as tests; tests.main(*sys.argv[1:])"
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 Program = Callable[[Client, Path], None]
 

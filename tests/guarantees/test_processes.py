@@ -35,7 +35,7 @@ from tests.guarantees.calls import note
 client, folder = ray_sched.connect("{HOST}"), Path(sys.argv[1])
 """
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 class Group:

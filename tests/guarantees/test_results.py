@@ -55,7 +55,7 @@ VARIABLES = {
 }
 PROGRAM = "import tests.guarantees.test_results as tests; tests.main()"
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 class Cluster(NamedTuple):

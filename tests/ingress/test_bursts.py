@@ -22,6 +22,8 @@ from tests.core.jobs.head import DAY, PROGRAM, Head
 from tests.core.work import steps_of
 from tests.ingress.handlers import PEER
 
+pytestmark = pytest.mark.slow
+
 OTHER = "0123456789abcdef"
 """A program whose calls are no jobs."""
 SIZES = 2 * SLICE, 8 * SLICE

@@ -16,6 +16,8 @@ from tests.floods import flood
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, LegacyClient, Pusher
 
+pytestmark = pytest.mark.slow
+
 HOST, NODE, STRANGER = "127.0.39.11", "127.0.39.12", "127.0.39.13"
 
 GPU_STATUS = internal_pb2.ThreadStatus(ip=STRANGER, tid=0, running=True, type=internal_pb2.GPU)

@@ -20,7 +20,7 @@ from tests.nodes.clusters import AutoscaledNodes
 from tests.nodes.state import executors, supply
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 ROOT = Path(__file__).parents[2]
 HOST = "127.0.15.11"

@@ -24,7 +24,7 @@ from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
 
 HOST, RIGHT, LEFT = "127.0.15.31", "127.0.15.32", "127.0.15.33"
 IDLE_S = 1.0

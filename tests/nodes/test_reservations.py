@@ -24,7 +24,7 @@ from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import all_reserved, answer, executors, pins, policy_status, reserved
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
 
 HOST, NODE = "127.0.15.1", "127.0.15.2"
 CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(

@@ -70,6 +70,7 @@ print(starts() == collections.Counter(range(1500)))
     ]
 
 
+@pytest.mark.slow
 def test_a_crash_a_time_limit_and_a_retry_are_those_of_one_item(program: Program) -> None:
     lines = run(program, """
 remote = client.function(work)

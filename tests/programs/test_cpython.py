@@ -11,6 +11,8 @@ import pytest
 
 import ray_sched
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = "test.test_concurrent_futures"
 CLASSES = {
     "ExecutorTest": "executor",

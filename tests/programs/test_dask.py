@@ -130,6 +130,7 @@ def test_a_shuffle_on_disk_appends(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_data_frames(program):
     program.write({"main.py": CONNECT + """
 import dask, dask.dataframe as dd, numpy as np, pandas as pd
@@ -239,6 +240,7 @@ def test_results_are_freed_as_they_are_used(client):
     eventually(lambda: not results_here(), "all are freed")
 
 
+@pytest.mark.slow
 def test_a_graph_may_have_more_tasks_than_can_be_open(client, monkeypatch):
     monkeypatch.setattr(computing, "MAX_OPEN_CALLS", 3)
     graph = {("x", 0): 0} | {("x", n + 1): (operator.add, ("x", n), ("x", n // 2)) for n in range(100)}
@@ -328,6 +330,7 @@ def test_locks_are_joined_only_after_their_calls_have_ended():
     assert names == ["a", "b", "b", "a", "a", "d"] and waits == [["c", "a"]]
 
 
+@pytest.mark.slow
 def test_a_lock_ends_with_its_executor(client, tmp_path):
     def die(lock):
         lock.acquire()
@@ -381,6 +384,7 @@ def test_the_file_system_in_memory_is_refused(client):
         db.from_sequence("ab").to_textfiles("memory://refused/*.txt", scheduler=client)
 
 
+@pytest.mark.slow
 def test_all_executors_hash_alike_and_restarted_ones_too(client, tmp_path):
     def meet():
         (tmp_path / str(os.getpid())).touch()
@@ -403,6 +407,7 @@ def noting(path, end):
     return dask.delayed(attempt)
 
 
+@pytest.mark.slow
 def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
     task = noting(tmp_path / "attempts", lambda number: number if number == 4 else os._exit(1))
     assert (task(SerializableLock()) + 1).compute(scheduler=client) == 5
@@ -423,6 +428,7 @@ def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
     assert (tmp_path / "attempts").read_text() == "+"
 
 
+@pytest.mark.slow
 def test_a_lost_result_is_made_again(client, tmp_path):
     pattern = f"/dev/shm/*/results-*-{HOST}.d/*"
 

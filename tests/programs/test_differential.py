@@ -12,10 +12,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from hypothesis import Phase, given, note, settings
 from hypothesis import strategies as st
 
 from tests.programs.conftest import Program
+
+pytestmark = pytest.mark.slow
 
 TOOLS = """
 import functools

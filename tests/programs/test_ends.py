@@ -18,6 +18,8 @@ from ray_sched.config import Config
 from tests.programs.conftest import Program
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ENDS_S = 150.0
 """The calls of a dead program end after half a minute. The rest is for busy machines."""
 

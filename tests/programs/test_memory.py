@@ -12,7 +12,7 @@ from tests.programs.conftest import HOST
 from tests.programs.test_pipelines import results_here
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PARTS = 80
 

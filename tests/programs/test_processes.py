@@ -6,6 +6,8 @@ import pytest
 
 from tests.programs.conftest import Program
 
+pytestmark = pytest.mark.slow
+
 CONNECT = "import os, sys, time\nimport ray_sched\nclient = ray_sched.connect()\n"
 WORK = """
 class Square:

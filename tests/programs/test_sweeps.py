@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.programs.conftest import Program
 
 CONNECT = "import os, random, time\nimport ray_sched\nclient = ray_sched.connect()\n"
@@ -45,6 +47,7 @@ list(client.map(inverse, range(500), ["x" * 1000] * 500))
     assert "x" * 100 not in errors
 
 
+@pytest.mark.slow
 def test_only_the_items_that_end_their_executors_get_an_error(program: Program) -> None:
     program.write({
         "main.py": CONNECT + """

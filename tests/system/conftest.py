@@ -17,9 +17,7 @@ from ray_sched.config import Config
 from tests.local_cluster import local_cluster
 from tests.without_extras import extras_hidden
 
-WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-"""Two of pytest's processes run these tests, each with a group of its own."""
-CONFIG = Config(host=f"127.0.8.{100 + WORKER}", start_timeout_s=240.0).replace(
+CONFIG = Config(host="127.0.8.100", start_timeout_s=240.0).replace(
     # scikit-learn takes long to import on a busy machine.
     **{"executor.count": 3, "executor.load_timeout_s": 60.0, "web.token": "secret"},
     **{"scheduler.executor_timeout_s": 90.0},  # so does a restart

@@ -231,6 +231,7 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
     assert any("call" in event["text"] for event in call["events"])
 
 
+@pytest.mark.slow
 def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> None:
     document = http.get("/openapi.json").json()
     assert document["paths"]["/functions/power"]["post"]["description"] == "Return the power."
@@ -365,6 +366,7 @@ def test_calls_of_other_programs_are_followed(http: httpx.Client, client: Client
     assert http.get("/calls/both").status_code == 404, "a key of the store, but no call"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [names.WEB, names.INGRESS])
 def test_calls_are_found_after_a_restart(
     http: httpx.Client, client: Client, group: Group, tmp_path: Path, role: str

@@ -96,15 +96,15 @@ from __future__ import annotations
 import dataclasses, datetime, sys, ray_sched
 
 @dataclasses.dataclass
-class Stay:
+class Visit:
     day: datetime.date
     nights: int = 1
 
-def leaves(stay: Stay) -> datetime.date:
+def leaves(stay: Visit) -> datetime.date:
     return stay.day.fromordinal(stay.day.toordinal() + stay.nights)
 
 with ray_sched.connect({CONFIG.host!r}) as client:
-    assert client.function(leaves, name="leaves")(Stay(datetime.date(2030, 1, 1))).result().day == 2
+    assert client.function(leaves, name="leaves")(Visit(datetime.date(2030, 1, 1))).result().day == 2
 assert "pydantic" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=240)
@@ -114,7 +114,7 @@ assert "pydantic" not in sys.modules
     assert ended(http, job)["result"] == "2030-02-02"
     wrong = http.post("/functions/leaves", json=[{"day": "soon"}])
     assert wrong.status_code == 422 and wrong.json()["detail"].startswith("stay.day: ")
-    assert http.get("/openapi.json").json()["components"]["schemas"]["Stay"]["required"] == ["day"]
+    assert http.get("/openapi.json").json()["components"]["schemas"]["Visit"]["required"] == ["day"]
 
 
 def test_a_dag_has_the_types_of_its_own_parameters(http: httpx.Client, client: Client) -> None:

@@ -199,6 +199,7 @@ def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Cli
     assert [*own.function(tokens, setup=load).stream()] == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
     group: Group, client: Client, tmp_path: Path
 ) -> None:

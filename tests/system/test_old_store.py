@@ -17,7 +17,7 @@ from ray_sched.cluster.group import Group
 from ray_sched.config import Config
 from tests.system.write_old_store import HOST
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 runs_byte_code = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the store has byte code of 3.11")
 
 WAIT_S = 60.0

@@ -25,6 +25,7 @@ class Groups(BaseManager):
     """Lets the tests in the namespace use the group's handle."""
 
 
+@pytest.mark.slow
 def test_all_tests_of_the_api_pass_over_one_port(group: Group, tmp_path: Path) -> None:
     key = secrets.token_hex()
     Groups.register("group", lambda: group)

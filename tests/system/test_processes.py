@@ -23,7 +23,7 @@ from tests.guarantees.calls import lines, note, outcome
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 CONTROL = (names.SCHEDULER, names.POLICY, names.INGRESS, names.STATS, names.GOSSIP)
 

@@ -11,7 +11,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from tests.system.conftest import CONFIG
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 WAIT_S = 300.0
 

@@ -72,6 +72,7 @@ def test_no_call_waits_behind_a_long_one_while_an_executor_is_idle(client: Clien
         go.unlink()
 
 
+@pytest.mark.slow
 def test_no_call_of_an_original_client_is_refused_because_executors_are_busy(client: Client) -> None:
     """The original scheduler refuses calls after the first thousand within five seconds."""
     client.register(lambda _, x: 2 * x, "double")
@@ -111,6 +112,7 @@ def test_a_crash_fails_only_the_call_that_ran(client: Client) -> None:
     assert failed == [50]
 
 
+@pytest.mark.slow
 def test_a_large_dag_is_created_while_the_machine_is_busy(client: Client) -> None:
     names = [f"count {number}" for number in range(300)]
     for name in names:

@@ -29,6 +29,7 @@ def accepted(ingress: FakeIngress, **options: Any) -> tuple[Future[Any], Submitt
     return future, call
 
 
+@pytest.mark.slow
 def test_a_lost_answer_is_asked_for(ingress: FakeIngress) -> None:
     futures, calls = zip(accepted(ingress), accepted(ingress), strict=True)
     lost, later = (ingress.answers(call, dumps(number)) for number, call in enumerate(calls))

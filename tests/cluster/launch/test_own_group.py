@@ -226,6 +226,7 @@ def test_an_async_function_that_blocks_is_stopped_too(client):
     assert client.submit(abs, -1).result(60) == 1
 
 
+@pytest.mark.slow
 def test_a_normal_end_waits_for_the_calls_of_its_own_group(tmp_path):
     code = """
 import pathlib, time, numpy, ray_sched
@@ -243,6 +244,7 @@ client.submit(save, numpy.ones(200_000), pathlib.Path("second").absolute())
     assert [(tmp_path / name).read_text() for name in ("first", "second")] == ["100000", "200000"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_extras")
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"

@@ -20,6 +20,8 @@ from playwright.sync_api import Browser, expect
 from tests.system.conftest import CONFIG
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

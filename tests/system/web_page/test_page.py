@@ -16,6 +16,8 @@ from ray_sched.client.client import Client
 from tests.system.web_page import fake_group
 from tests.system.web_page.functions import DAG
 
+pytestmark = pytest.mark.slow
+
 
 def wait_for_functions(page: Page) -> None:
     # Until they are loaded, the page shows the one before, which has links of the same names.

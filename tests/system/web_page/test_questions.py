@@ -18,7 +18,7 @@ from ray_sched.client.client import Client
 from tests.system.conftest import CONFIG
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.filterwarnings("ignore:this group loses its jobs")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:this group loses its jobs")]
 
 SCRIPT = """
 import os, sys, ray_sched
