@@ -14,7 +14,7 @@
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
 #   make soak          create, call and delete for SECONDS=300, and look for leaks
 #   make bench         run the benchmarks
-#   make build         build the wheel and the sdist in dist/, and try the wheel
+#   make build         build the wheel and the sdist in dist/, check them, and run the demo from each
 #   make lock          write the newest versions that pyproject.toml allows into requirements/
 #   make proto         generate the modules of ray_sched/wire
 #   make page          build the web page from web/ (needs Node.js)
@@ -69,7 +69,6 @@ LOWEST_TESTS := tests/core tests/code tests/serialization tests/wire_format test
 	tests/system/test_scheduler_handle.py
 
 LATEST_VENV := .venv-latest
-WHEEL_VENV := build/wheel
 
 # Code that uses the public types.
 FOR_USERS := examples tests/client/check_types.py
@@ -163,18 +162,27 @@ check: $(VENV)/.installed-dev docs
 # Dead links, missing anchors and unknown names end it with an error. The site has no pages above docs/.
 docs: $(VENV)/.installed-docs
 	! grep -n '](\.\./' docs/*.md
+	! grep -n '](\.\./\.\./' docs/guides/*.md
 	$(BIN)/python docs/generate.py build/reference
 	$(BIN)/zensical build --strict --clean
 
-# The wheel is built from the sdist, with the locked build tools. It is tried with the locked dependencies in an
-# environment of its own, and in another folder, so that the package is not imported from here.
+# $(call run-demo-from,NAME,PACKAGE) installs a package with the locked dependencies into the new environment build/NAME.
+# The demo runs in another folder, so that ray_sched is not imported from here.
+define run-demo-from
+	rm -rf build/$(1)
+	$(MAKE) --no-print-directory build/$(1)/bin/python
+	$(call install,build/$(1),run)
+	build/$(1)/bin/python -m pip install --quiet --no-deps --no-index --no-build-isolation --no-cache-dir $(2)
+	cd build && $(1)/bin/ray-sched --version && $(1)/bin/python ../examples/demo.py
+endef
+
+# The wheel is built from the sdist, with the locked build tools.
 build: $(VENV)/.installed-dev
-	rm -rf dist $(WHEEL_VENV)
+	rm -rf dist
 	$(BIN)/uv build --quiet --no-build-isolation --python $(BIN)/python
-	$(MAKE) --no-print-directory $(WHEEL_VENV)/bin/python
-	$(call install,$(WHEEL_VENV),run)
-	$(WHEEL_VENV)/bin/python -m pip install --quiet --no-deps --no-index dist/*.whl
-	cd build && wheel/bin/ray-sched --version && wheel/bin/python ../examples/demo.py
+	$(BIN)/twine check --strict dist/*
+	$(call run-demo-from,wheel,dist/*.whl)
+	$(call run-demo-from,sdist,dist/*.tar.gz)
 	@ls -l dist
 
 # Each file has all packages that its environment needs, with the build tools, for all supported versions of Python.

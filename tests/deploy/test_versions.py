@@ -54,6 +54,12 @@ def test_no_image_repeats_the_version_of_the_package() -> None:
     assert re.findall(r"ray-sched:\d.*", INSTALLING) == []
 
 
+def test_the_changelog_begins_with_the_version_of_the_package() -> None:
+    (version,) = re.findall(r'^version = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
+    released = re.findall(r"^## ([\d.]+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert released[0] == version
+
+
 def test_the_pages_name_the_versions_of_ray_that_are_accepted() -> None:
     assert set(re.findall(r"(2\.\d+) to (2\.\d+)", INSTALLING)) == {(OLDEST_RAY, NEWEST_RAY)}
 
