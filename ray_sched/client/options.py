@@ -85,54 +85,53 @@ class Options:
         Number(0, 2**32 - 1, "give a whole number, 0 or more", is_whole=True, caps=True),
         "retries",
         Where.ALL,
-        "How often a call is repeated after an error or the death of its executor. A DAG is repeated as "
-        "a whole.",
+        "How often the call is repeated after a failed attempt. See [Retries](#retries). Default: 0.",
     )
     retry_on: tuple[type[BaseException], ...] = _option(
         (Exception,),
         Errors(),
         "retry_on",
         Where.DASK | Where.BY_NAME,
-        "The errors after which it is repeated. Default: all.",
+        "The classes of errors after which the call is repeated. Default: all.",
     )
     retry_delay_s: tuple[float, ...] | None = _option(
         None,
         Span(_SECONDS, "give the seconds of the first pause, or (first, longest), from 0 to a billion"),
         "retry_delay_s",
         Where.ALL,
-        "The seconds of the first pause between attempts, or those of the first and the longest. The pauses "
-        "[double, and vary](#pauses-between-attempts). Default: from about 0.1 s to 10 s, for a job to an "
-        "hour.",
+        "The first pause between attempts in seconds, or a pair of the first and the longest pause. See "
+        "[Pauses between attempts](#pauses-between-attempts).",
     )
     on_failure: Any = _option(  # noqa: RUF009  # it returns a field
         None,
         Handlers(),
         "on_failure",
         Where.BY_NAME,
-        "A function that gets the record of a job that has "
-        "[failed for good](jobs.md#after-the-last-attempt), in a job of its own. Other calls ignore it.",
+        "A function that runs when the [last attempt of a job](jobs.md#after-the-last-attempt) has failed. "
+        "Calls that are not jobs ignore it.",
     )
     time_limit_s: float | None = _option(
         None,
         Number(0.001, 4e6, "give seconds, from 0.001 to 4 million", wire_factor=1000),
         "time_limit_ms",
         Where.ALL,
-        "Each attempt is stopped after this time, together with its executor's process, which restarts.",
+        "Each attempt is stopped after this many seconds. To stop a synchronous function, the executor's "
+        "process restarts.",
     )
     priority: int = _option(
         0,
         Number(-(2**31) + 2, 2**31 - 2, "give a whole number", is_whole=True),
         "priority",
         Where.ALL,
-        "Waiting calls with a higher number go first. One in eight starts is for the oldest of the others.",
+        "Waiting calls with a higher number start first. Every eighth start goes to the oldest call with a "
+        "lower priority. Default: 0.",
     )
     key: str | None = _option(
         None,
         Name(),
         "key",
         Where.NOWHERE,
-        "Calls of a function with the same key run once and share the result, or the error. The arguments "
-        "must be the same, and [so must the function](#keys). A cancelled call frees its key.",
+        "An [idempotency key](#keys). Calls of a function with the same idempotency key run only once.",
     )
     fingerprint: str = ""
     """Not for users: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""
@@ -141,7 +140,7 @@ class Options:
         _SECONDS,
         "key_ttl_s",
         Where.HTTP | Where.BY_NAME,
-        "The seconds for which a key stays taken after its call has ended. With 0, it is "
+        "How many seconds an idempotency key stays taken after its call has ended. With 0, the key is "
         "[free when the call starts](#how-long-a-key-lasts). Default: an hour.",
     )
     note: bytes = b""
@@ -151,8 +150,7 @@ class Options:
         Flag(),
         "detached",
         Where.NOWHERE,
-        "The call is a [job](jobs.md): it goes on if your program dies, and its result is kept. `enqueue` "
-        "makes one, and waits until it is on disk.",
+        "The call is a [job](jobs.md): it continues if your program dies, and its result is kept.",
     )
     executor: str | None = _option(
         None,
@@ -166,7 +164,7 @@ class Options:
         _SECONDS,
         "delay_s",
         Where.HTTP,
-        "The call is a job that starts after these seconds.",
+        "The call is a job that starts after this many seconds.",
     )
     at: datetime | None = _option(  # noqa: RUF009  # it returns a field
         None,
@@ -181,14 +179,14 @@ class Options:
         Name(),
         "limit",
         Where.ALL,
-        "The name of a limit for calls at once, or for their rate. See [Limits](limits.md).",
+        "The name of a limit on concurrent calls, or on their rate. See [Limits](limits.md).",
     )
     lock: str | None = _option(
         None,
         Name(),
         "lock",
         Where.HTTP | Where.BY_NAME,
-        "Calls with the same lock run one at a time, in the order of their acceptance. See "
+        "Calls with the same lock run one at a time, in the order in which they were accepted. See "
         "[Locks](limits.md#locks).",
     )
     max_waiting: int | None = _option(
@@ -196,9 +194,8 @@ class Options:
         Number(1, 2**32 - 1, "give a whole number, 1 or more", is_whole=True, caps=True),
         "max_waiting",
         Where.BY_NAME,
-        "The group takes the call only if fewer calls of its function wait. Otherwise HTTP gets status 503, "
-        "`enqueue` raises `QueueFullError`, and other calls "
-        "[wait in their program](http.md#too-many-requests).",
+        "The group accepts the call only if fewer than this many calls of its function wait. See "
+        "[Too many requests](http.md#too-many-requests).",
     )
     declared: tuple[str, ...] = ()
     """The options that come from a decorator, so that a release may replace them. Not for users."""
