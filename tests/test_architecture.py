@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -128,3 +129,10 @@ print(*sys.modules)
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     parts = ("client.client", "control.catalog", "core.owner", "executor.run", "web.app")
     assert {*loaded.split()} & {f"ray_sched.{part}" for part in parts} == set()
+
+
+def test_the_tests_build_the_scheduler_in_one_place() -> None:
+    """A second harness would need its own copy of what is around the handler."""
+    tests, built = Path(__file__).parent, re.compile(r"\bCall(Owner|Handler)\(")
+    builders = [file for file in tests.rglob("*.py") if built.search(file.read_text())]
+    assert builders == [tests / "world/ingress.py"]

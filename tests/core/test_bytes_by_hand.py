@@ -11,8 +11,9 @@ from ray_sched.core.calls.original_messages import SCHEDULE, OriginalCall, split
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint
-from tests.core.group import Group
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.world import START
 
 TEXT = st.text(max_size=20) | st.just("x" * 2000)  # the length takes one byte, or two
 BODIES = st.binary(max_size=20) | st.builds(
@@ -73,7 +74,7 @@ def test_a_schedule(
             response_address=address,
             output_key=output_key,
             client_id=client_id,
-            start_time=1.6e9 + 1000,
+            start_time=START,
             continuation=continuation or cb.Continuation(),
         )
         assert schedule.HasField("continuation")

@@ -34,8 +34,7 @@ from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.rows import SUCCEEDED, Row
 from ray_sched.core.owner import attempts
-from ray_sched.core.policies import load_policy
-from ray_sched.ingress import earlier_files, handler, job_handler
+from ray_sched.ingress import handler, job_handler
 from ray_sched.wire import calls_pb2 as pb
 from tests.faults import simulated_arguments, simulated_clocks
 from tests.faults import simulated_table as table
@@ -68,8 +67,6 @@ DURABLE: Final = {"kvs.path": "simulated.db"}
 MACHINES: Final = (0, 1), (0, 1, 1), (0, 1, 2), (0, 1, 1, 2)
 """The machine of each executor, for pipelines. The first one stays."""
 ERRORS: Final = ["KeyError", "ValueError"] * 3 + ["crash"]
-POLICY: Final = load_policy(CONFIG.policy)
-"""Loading it takes as long as a seed. It has no state."""
 SHORTER: Final = (
     (clock, "SETTLE_S", simulated_clocks.SETTLE_S),
     (handler, "SHELVED_S", 2.5),
@@ -169,8 +166,6 @@ class Simulation:
                 *((each, "time", self.world) for each in (handler, sending, answer_stream, stored_results)),
                 *((each, "random", self.rng) for each in (sending, in_program)),
                 *simulated_arguments.STAND_INS,
-                (handler, "load_policy", lambda settings: POLICY),
-                (earlier_files, "take_over", lambda files, owner, now: None),
                 *(STAND_INS if self.pipelines else ()),
                 *SMALL_BACKLOG,
                 *(SHORTER if any(self.features) else ()),

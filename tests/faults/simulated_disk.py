@@ -6,7 +6,6 @@ the machine fails, it may lose the commits that are not synced, and the store's 
 
 from __future__ import annotations
 
-import sqlite3
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -14,46 +13,12 @@ from typing import Any, Final
 
 from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.errors import KvsError
-from ray_sched.ingress.job_file import JobFile
-from ray_sched.kvs.history_table import CREATE_HISTORY
 from tests.faults.simulated_world import World
+from tests.world.files import JobsInMemory
 
 FULL: Final = "the disk is full"
 NOT_SYNCED: Final = "the disk has not synced"
 Done = Callable[[Future[Any], float], object]
-
-
-class _Connection(sqlite3.Connection):
-    def transaction(self) -> _Connection:
-        self.execute("BEGIN")
-        return self
-
-    def __del__(self) -> None:
-        self.close()
-
-
-class JobsInMemory(JobFile):
-    def __init__(self) -> None:
-        super().__init__("", is_durable=False)
-        self._format()
-
-    def _format(self) -> None:
-        self._connections.clear()
-        self._connection: Any = sqlite3.connect(
-            ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
-        )
-        for statement in CREATE_HISTORY:  # the store creates this table
-            self._connection.execute(statement)
-
-    def _connect(self) -> Any:
-        self._connections[2:] = []  # each process opens it again
-        return self._connection
-
-    def is_used(self, key: str) -> bool:
-        return bool(self._read("SELECT 1 FROM uses WHERE key = ?", key))
-
-    def ids(self) -> list[str]:
-        return [id for (id,) in self._read("SELECT id FROM jobs")]
 
 
 class Disk(JobsInMemory):

@@ -1,10 +1,9 @@
-"""The Ingress for the simulation of faults: the real `CallHandler`. This file takes the place of its loop."""
+"""The Ingress for the simulation of faults: this file takes the place of its loop."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.config import Config
@@ -13,15 +12,12 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress.handler import CallHandler, Files
-from ray_sched.ingress.request_ports import Counts, Peer
+from ray_sched.ingress.request_ports import Peer
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
 from tests.faults import simulated_table as table
-from tests.faults.simulated_disk import JobsInMemory
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_journal import Journal, Killed, Rules
 from tests.faults.simulated_limits import LIMITS
@@ -35,40 +31,25 @@ from tests.faults.simulated_world import (
     World,
     require,
 )
+from tests.world import files, ingress
 
 PROMISED_S: Final = 5.0
 """From Ray's verdict or the time-out until the calls of an executor have an error or another attempt."""
 SWEEP_S: Final = 0.05
 _SETTINGS: Final = {BATCHED: FunctionSettings(BATCH_SIZE, 0.05)}
-_CATALOG: Final = Update(
-    1, 0, True, {name: dag.SerializeToString() for name, dag in DAGS.items()}, settings=_SETTINGS
-)
 
 
-class ProgramFile(dict[int, Program]):
-    def add(self, number: int, record: Program) -> None:
-        self[number] = record
-
-    def remove(self, number: int) -> None:
-        self.pop(number, None)
-
-    def all(self) -> dict[int, Program]:
-        return self
-
-
-class Ingress(Process):
-    """It is also the handler's `Outside` and its sender."""
-
-    handler: CallHandler
+class Ingress(Process, ingress.Ingress):
+    """What the handler sends goes over the network, and its writes go to the store."""
 
     def __init__(self, world: World, config: Config) -> None:
-        super().__init__(world)
-        self.config = config
+        Process.__init__(self, world)
+        ingress.Ingress.__init__(self, config)
         self.journal = Journal(world)
         self.rules = Rules(world)
         self.unwritten = 0
-        self.job_file: JobsInMemory = world.jobs.disk if world.jobs else JobsInMemory()
-        self._programs = ProgramFile()
+        self.job_file: files.JobsInMemory = world.jobs.disk if world.jobs else files.JobsInMemory()
+        self.files = files.in_memory(self.journal, self.job_file)
         self._known: list[Any] = []
         """The executors that the Policy knows."""
         world.ingress = self
@@ -77,19 +58,8 @@ class Ingress(Process):
         super().start()
         world = self.world
         world.clocks.on_ingress_started()
-        stand_ins: Any = self, self.journal, self._programs, SimpleNamespace(add=_ignore, drop_oldest=_ignore)
-        itself, journal, programs, forwarding = stand_ins
-        self.handler = CallHandler(
-            self.config,
-            self,
-            Files(journal, programs, {}, self.job_file),
-            itself,
-            forwarding,
-            Counts(),
-            world.rng,
-            world.now,
-        )
-        self.handler.owner.dispatcher.to_add[kinds.CPU] = ""  # executors start by themselves
+        self.build(world.rng, world)
+        self.dispatcher.to_add[kinds.CPU] = ""  # executors start by themselves
         self.unwritten = 0
         self._wakes_at = self._sweeps_at = self._restored_at = math.inf
         self._heard_at: dict[Address, float] = {}
@@ -109,7 +79,7 @@ class Ingress(Process):
     def lose_files(self) -> None:
         """Its machine has failed, and the other actors with it."""
         self.journal.clear()
-        self._programs.clear()
+        self.files.programs.all().clear()
         self._known = []
 
     def stop_heartbeats(self) -> None:
@@ -147,8 +117,7 @@ class Ingress(Process):
         self._restored_at = now = self.world.now
         for name in LIMITS if self.world.limits else ():
             self.handler.jobs.ledger.set_limit(name, LIMITS[name])
-        self.handler.learn(_CATALOG, now)
-        self.handler.learn_executors((self._known, {}), now)
+        self.learn(DAGS.values(), self._known, now, _SETTINGS)
 
     def _tick(self) -> None:
         now, timeout_s = self.world.now, self.config.scheduler.executor_timeout_s
@@ -204,9 +173,6 @@ class Ingress(Process):
         client: Any = peer[0]
         self.send(client, client.on_reply, peer[1][1], reply, port="replies", is_lossy=client.is_ours)
 
-    def request_state(self, now: float) -> None:
-        """`start` has planned the answer."""
-
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         if writes or fallbacks:
             self.unwritten += 1
@@ -245,16 +211,10 @@ class Ingress(Process):
             if not self.world.callers[program.address].is_up:
                 self.after(DELAY_S, self.handler.programs.refused, program.id, self.world.now)
 
-    def keep_dags(self, names: Sequence[str]) -> None:
-        pass
-
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         for key in keys:
             self.remove(key)
         self.after(DELAY_S, lambda: then(self.world.now))
-
-    def remove_shared(self, program: str) -> None:
-        """No program shares values."""
 
     # --- the sender ---
 
@@ -270,16 +230,3 @@ class Ingress(Process):
         for to, port, body in sends:
             executor = self.world.executors[to.address]
             self.send(executor, executor.on_message, body, port, is_lossy=False)
-
-    def flush(self, now: float) -> list[Any]:
-        return []
-
-    def give_up(self, address: Address, linger_ms: int = 0) -> None:
-        """Messages that are on their way may still arrive."""
-
-    def close_caller(self, address: str) -> None:
-        """The same."""
-
-
-def _ignore(*arguments: object, **keywords: object) -> None:
-    pass

@@ -23,25 +23,22 @@ from tests.faults.simulated_executors import CRASHED
 from tests.faults.simulated_machines import check_loss
 from tests.faults.simulated_table import Change, Replica
 from tests.faults.simulated_world import LATE_S, Work, World, require
+from tests.world.files import JournalInMemory
 
 
 class Killed(BaseException):
     """Ends the Ingress in the middle of a turn."""
 
 
-class Journal:
-    """As the real one."""
-
-    is_complete, is_behind, size = True, False, 0
-
+class Journal(JournalInMemory):
     def __init__(self, world: World) -> None:
+        super().__init__()
         self._snapshot: Callable[[], Iterable[Any]] = tuple
         self.appended = 0
         self.kills: dict[int, bool] = {}
         """The records at which the Ingress is killed, and whether each is written before."""
         self._world = world
         self._replica = Replica()
-        self._records: list[bytes] = []
 
     @property
     def snapshot(self) -> Callable[[], Iterable[Any]]:
@@ -54,10 +51,7 @@ class Journal:
         self._check(table.unsaved(self._world.ingress.handler.owner))
 
     def clear(self) -> None:
-        self._records, self._replica = [], Replica()
-
-    def records(self) -> Iterable[Any]:
-        return map(marshal.loads, self._records)
+        self.written, self._replica = [], Replica()
 
     def append(self, records: list[Any]) -> None:
         world = self._world
@@ -65,8 +59,8 @@ class Journal:
         is_written = self.kills.get(self.appended)
         if is_written is False:
             raise Killed
-        self._records.append(marshal.dumps(records))
-        self._check(marshal.loads(self._records[-1]))
+        super().append(records)
+        self._check(marshal.loads(self.written[-1]))
         self._compare()
         if world.rng.random() < 0.03:
             world.seen["the journal is replaced by a snapshot"] += 1
@@ -81,7 +75,8 @@ class Journal:
                 self._world.ingress.rules.check(change)
 
     def rewrite(self) -> None:
-        self._records, self._replica = [*map(marshal.dumps, self._snapshot())], Replica()
+        super().rewrite()
+        self._replica = Replica()
         for records in self.records():
             for record in records:
                 self._replica.apply(record)

@@ -17,21 +17,17 @@ from typing import Any, Final
 import pytest
 from google.protobuf.message import Message
 
-from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.states import Queued, Sent
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.catalog.updates import Update
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress.handler import CallHandler, Files
-from ray_sched.ingress.request_ports import Counts
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from tests.dags import dag
 from tests.fuzz.inputs import NOWHERE
+from tests.world.world import World
 
 SEEDS: Final = 70 * int(float(os.environ.get("FUZZ_SECONDS", "1")))
 FIRST_SEED: Final = int(os.environ.get("FUZZ_SEED", "1"))
@@ -48,41 +44,19 @@ DAGS: Final = (dag("chain", "f->g"), dag("tree", "f->g", "f->h"), dag("race", "f
 DAGS[2].functions[1].type = cb.MULTIEXEC
 
 
-class Outside:
-    """Takes the place of the Ingress's loop and of its senders. Only writes have an effect."""
+class Fuzzed(World):
+    """The world has no executors: the fuzzing writes their statuses."""
 
-    def __init__(self) -> None:
-        self.writes: list[Write] = []
-
-    def write(self, writes: Sequence[Write], fallbacks: object) -> None:
-        self.writes += [write for write in writes if write.call is not None]
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *arguments, **keywords: ()
-
-
-class Fuzzed:
     def __init__(self, folder: Path, seed: int) -> None:
-        self.random, self.now, self._folder = random.Random(seed), 100.0, folder
+        super().__init__(100.0)
+        self.random, self._folder = random.Random(seed), folder
         self._reports = 0
         self._start()
 
     def _start(self) -> None:
-        self._outside: Any = Outside()
-        self.files = Files.open(self._folder.joinpath, Config())
-        outside = self._outside
-        self.handler = CallHandler(
-            Config(), outside, self.files, outside, outside, Counts(), self.random, self.now
-        )
-        self.owner = self.handler.owner
-        dags = {each.name: each.SerializeToString() for each in DAGS}
-        self.handler.learn(Update(1, 1, dags=dags, is_snapshot=True), self.now)
-        self.handler.learn_executors(([], {}), self.now)
-
-    def close(self) -> None:
-        self.files.journal.close(keep=True)
-        self.files.programs.close()
-        self.files.jobs.close()
+        self.open(self._folder)
+        self.build(self.random, self)
+        self.learn(DAGS, [], self.now)
 
     # --- senseless content ---
 
@@ -198,9 +172,7 @@ class Fuzzed:
         self._status(tid, [report], **fields)
 
     def store(self) -> None:
-        writes, self._outside.writes = self._outside.writes, []
-        for write in writes:
-            self.owner.results.on_written(write, self.random.choice(["", "", "refused"]), self.now)
+        self.answer_writes(lambda: self.random.choice(["", "", "refused"]))
 
     def wait(self) -> None:
         self.now += self.random.choice([0.1, 0.1, 1.0, 1.0, 30.0, 4000.0])

@@ -17,10 +17,9 @@ from ray_sched.ingress.handler import CallHandler
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.checks import check_calls
-from tests.core.group import header, value
-from tests.core.jobs.head import DAY, PROGRAM, Head
 from tests.core.work import steps_of
-from tests.ingress.handlers import PEER
+from tests.world.head import DAY, PROGRAM, Head
+from tests.world.messages import PEER, header, value
 
 pytestmark = pytest.mark.slow
 
@@ -195,11 +194,10 @@ def test_a_stopping_group_turns_calls_away_in_slices_and_starts_none(heads: Head
     def steps_for(number: int) -> int:
         head = heads()
         add_calls(head, number)
-        assert head.node
         head.node.outcomes.succeed(head.node.open[0], value(None))
 
         def drain() -> None:
-            assert head.node and head.handler.drain(head.now) > 0
+            assert head.handler.drain(head.now) > 0
             for status in head.node.statuses(head.now):  # the executor has room from now on
                 head.handler.executors.on_status(status.SerializeToString(), head.now)
 

@@ -10,9 +10,10 @@ from ray_sched.core.stats.history import Ring
 from ray_sched.errors import NoResourcesError
 from ray_sched.ingress import call_reports
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import DIAMOND, RUNNING, Group, header
-from tests.core.pipelines import SIZE, Pipelines, ip
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import DIAMOND, RUNNING, header
+from tests.world.pipelines import SIZE, Pipelines, ip
 
 
 def trace(group: Group, name: str) -> list[str]:

@@ -14,8 +14,8 @@ import pytest
 
 from ray_sched.core.calls.handed_over import INGRESS_ENDED
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, error_of, given
 from tests.ingress.handlers import Ingress
+from tests.world.messages import ADDRESS, error_of, given
 
 FILES = Path(__file__).with_name("files_of_0_2")
 
@@ -40,7 +40,7 @@ def test_each_waiting_call_runs_and_its_result_goes_where_its_caller_waits(folde
 
 
 def test_the_last_sent_calls_and_continued_ones_get_an_error(folder: Path) -> None:
-    fallbacks = Ingress(folder).begin().fallbacks
+    fallbacks = Ingress(folder).begin().effects.fallbacks
     assert [to.key for to, _ in fallbacks] == ["continued", "sent last"]
     assert all(INGRESS_ENDED in error_of(error) for _, error in fallbacks)
 

@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from ray_sched.cluster.messages import StatusReceived
+from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from tests.ingress import handlers
-from tests.ingress.handlers import CONFIG
 
+CONFIG = Config()
 A: Address = ("10.0.0.1", 0)
 
 

@@ -11,8 +11,8 @@ from ray_sched.errors import BadMessageError
 from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, header
 from tests.ingress.handlers import Ingress
+from tests.world.messages import ADDRESS, header
 
 IDS = [f"a-{number}" for number in range(50)]
 

@@ -30,9 +30,9 @@ from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import WANTS_REASON, WORKING
 from ray_sched.wire.message_types import LOOKUP
 from ray_sched.wire.sockets import HIGH_WATER_MARK
-from tests.core.group import error_of
 from tests.dags import dag
 from tests.waiting import WAIT_S, eventually
+from tests.world.messages import error_of
 
 HOST = "127.0.8.21"
 WAIT_MS = int(WAIT_S * 1000)

@@ -2,40 +2,26 @@
 
 from __future__ import annotations
 
-import random
-from unittest.mock import MagicMock
-
 import pytest
 
-from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, header_of
 from ray_sched.core.calls.sessions import SUCCESSOR_S
 from ray_sched.core.calls.states import DONE, QUEUED, SENT
-from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.owner.owner import CallOwner
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import load_policy
 from ray_sched.core.slices import finish
-from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2
 from tests.dags import dag
+from tests.world.group import Group
 
-CONFIG = Config(host="10.0.0.1")
 HERE, THERE = ("10.0.0.1", 0), ("10.0.0.2", 0)
 PID = 7
 
 
-class Ingress:
+class Ingress(Group):
     def __init__(self) -> None:
-        self.table = ExecutorTable(CONFIG, places_calls=True)
-        self.owner = CallOwner(CONFIG, self.table, load_policy(CONFIG.policy), random.Random(1), 1, 0.0)
-        self.owner.dispatcher.plans["d"] = plan_of(dag("d", "f"))
-        self.executors = ExecutorUpdates(
-            CONFIG, self.table, self.owner, MagicMock(), MagicMock(), MagicMock()
-        )
-        self.executors.is_restored = True
+        super().__init__(0, dag("d", "f"), host=HERE[0])
+        self.now, self.executors = 0.0, self.handler.executors
 
     def restore_call(self) -> Call:
         header = header_of(pb.CallHeader(name="d", is_dag=True).SerializeToString())
@@ -43,7 +29,7 @@ class Ingress:
         finish(self.owner.restore(0.0))
         return call
 
-    def report(self, address: Address) -> None:
+    def on_status(self, address: Address) -> None:
         status = internal_pb2.ThreadStatus(ip=address[0], tid=address[1], running=True, session=1, pid=PID)
         self.executors.on_status(status.SerializeToString(), 0.0)
         self.owner.send_waiting(0.0)
@@ -56,7 +42,7 @@ def test_a_restored_call_of_a_dag_waits_for_the_first_executor(knows_pin: bool) 
         ingress.table.pinned(HERE, "f", 0.0)
     call = ingress.restore_call()
     assert call.state.phase == QUEUED
-    ingress.report(HERE)
+    ingress.on_status(HERE)
     assert (call.state.executor, call.state.session) == (HERE, 1)
 
 
@@ -68,8 +54,8 @@ def test_the_next_process_is_awaited_on_this_machine(
 ) -> None:
     ingress = Ingress()
     call = ingress.restore_call()
-    ingress.report(address)
-    died_at = CONFIG.scheduler.executor_timeout_s - 1 if state == SENT else 0.0
+    ingress.on_status(address)
+    died_at = ingress.config.scheduler.executor_timeout_s - 1 if state == SENT else 0.0
     ingress.executors.died(address, will_restart, PID, died_at)
     ingress.owner.tick(died_at + SUCCESSOR_S)
     assert call.state.phase == state

@@ -15,7 +15,7 @@ from ray_sched.errors import BadMessageError, KvsError, TimedOutError
 from ray_sched.ingress.result_writer import MAX_KEYS, MAX_REQUESTS, ResultWriter
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
-from tests.core.group import header
+from tests.world.messages import header
 
 TTL_S = Config().kvs.result_ttl_s
 

@@ -12,8 +12,8 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_NAME_BYTES
-from tests.core.group import ADDRESS
-from tests.ingress.handlers import PEER, Ingress
+from tests.ingress.handlers import Ingress
+from tests.world.messages import ADDRESS, PEER
 
 LONG = "ä" * (MAX_NAME_BYTES // 2 + 1)
 

@@ -18,9 +18,9 @@ import pytest
 from ray_sched.cli.backup import write_backup
 from ray_sched.journal import journal_file
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import header
-from tests.ingress.handlers import PEER, Ingress
+from tests.ingress.handlers import Ingress
 from tests.kvs.test_shared_file import keys
+from tests.world.messages import PEER, header
 
 
 def start(folder: Path, store: str = "store.db") -> Ingress:
@@ -38,8 +38,7 @@ def accept(ingress: Ingress, id: str) -> None:
 
 def kill(ingress: Ingress) -> set[str]:
     """Return the ids of its calls."""
-    ingress.files.jobs.close()
-    ingress.files.journal.close(keep=True)
+    ingress.close()
     return {*ingress.handler.owner.table.calls}
 
 

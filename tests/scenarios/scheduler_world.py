@@ -1,4 +1,4 @@
-"""A scheduler made of the core's own parts. Its clients and executors are simulated."""
+"""The commands of transcripts for a scheduler: a `World` with the real `Pinning` and original executors."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ from collections.abc import Callable, Iterable
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
-from ray_sched.core.calls.effects import Sends
+from ray_sched.core.calls.effects import Effects, Sends
 from ray_sched.core.calls.original_messages import CALL, SCHEDULE, OriginalCall, split
-from ray_sched.core.catalog.dag_plans import Plan, plan_of
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.pins.events import (
     Effect,
     PinRequest,
@@ -22,11 +21,8 @@ from ray_sched.core.pins.events import (
 )
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import load_policy
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.checks import check_calls, check_pins, check_table
-from tests.core.group import error_of
 from tests.core.tables import config_of
 from tests.scenarios.language import (
     Ids,
@@ -39,12 +35,15 @@ from tests.scenarios.language import (
     schedule_text,
     values,
 )
+from tests.world import files
+from tests.world.messages import error_of
+from tests.world.world import World
 
 STEP_S = 0.5
 """How often the scheduler looks at the time."""
 
 
-class SchedulerWorld:
+class SchedulerWorld(World):
     """Each method `do_...` is a command; README.md explains them."""
 
     def __init__(self) -> None:
@@ -56,9 +55,9 @@ class SchedulerWorld:
         self._output: list[str] = []
         getattr(self, f"do_{verb.replace('-', '_')}")(*words)
         self._flush(self._send)
-        check_calls(self._owner)
+        check_calls(self.owner)
         check_pins(self.pinning)
-        check_table(self._table)
+        check_table(self.table)
         return [self._ids.shorten(text) for text in self._output]
 
     def do_config(self, *words: str) -> None:
@@ -67,21 +66,21 @@ class SchedulerWorld:
         policy = PolicyConfig(name=given.take("policy", "locality"), random_threshold=0.0)
         self._capacity = int(given.take("capacity") or not is_near)
         given.finish()
-        self._now = 100.0
+        super().__init__(100.0)
+        self.unix_s = self.now  # transcripts show it
         self._ids = Ids()
-        self._rng = random.Random(0)
         self.functions: dict[Address, list[str]] = {}
         self._gpus: set[Address] = set()
         self._silent: set[Address] = set()
         self.unanswered: list[SendPin] = []
         self.dags: dict[str, tuple[cb.Dag, list[PinRequest]]] = {}
-        self.plans: dict[str, Plan] = {}
         self._continuations: list[cb.Continuation] = []
-        config = config_of(policy, local=is_near)
-        self._table = ExecutorTable(config)
-        self._owner = CallOwner(config, self._table, load_policy(policy), self._rng, 0, 0.0)
-        self._owner.dispatcher.plans.update(self.plans)
-        self.plans = self._owner.dispatcher.plans
+        self.config, self.files = config_of(policy, local=is_near), files.in_memory()
+        self.build(random.Random(0), self)
+        self.handler.on_supply({})  # no executor starts by itself
+        self.learn((), [], self.now)
+        self._rng = self.owner._rng  # one sequence for calls and pins
+        self._rng.seed(0)
         self.do_restart()
 
     # --- executors ---
@@ -111,19 +110,19 @@ class SchedulerWorld:
 
     def do_gone(self, *executors: str) -> None:
         for executor in map(address, executors):
-            self._table.on_status(Status(*executor, running=False), self._now)
+            self.table.on_status(Status(*executor, running=False), self.now)
             self._on_gone(executor)
 
     def do_silence(self, *executors: str) -> None:
         self._silent.update(map(address, executors))
 
     def do_cached(self, ip: str, *keys: str) -> None:
-        self._table.cached_keys.set(ip, keys)
+        self.table.cached_keys.set(ip, keys)
 
     def _report(self, executor: Address) -> None:
         status = self._status(executor)
-        self._table.on_status(status, self._now)
-        self._carry_out(self.pinning.on_status(executor, status.functions, self._now))
+        self.table.on_status(status, self.now)
+        self._carry_out(self.pinning.on_status(executor, status.functions, self.now))
 
     def _status(self, executor: Address) -> Status:
         return Status(
@@ -137,12 +136,12 @@ class SchedulerWorld:
         if self._is_manual:
             self._say(f"{address_text(pin.address)} {'accepts' if accepts else 'rejects'} {pin.function}")
         name = answer_name(pin.address, pin.function) if is_named else ""
-        self._carry_out(self.pinning.on_answer(accepts, name, self._now))
+        self._carry_out(self.pinning.on_answer(accepts, name, self.now))
 
     def _on_gone(self, executor: Address) -> None:
         self.functions.pop(executor, None)
         self.unanswered = [pin for pin in self.unanswered if pin.address != executor]
-        self._carry_out(self.pinning.on_gone(executor, self._now))
+        self._carry_out(self.pinning.on_gone(executor, self.now))
 
     # --- DAGs ---
 
@@ -153,26 +152,26 @@ class SchedulerWorld:
         given.finish()
         requests = pin_requests(message, replicas)
         self.dags[message.name] = message, requests
-        self._carry_out(self.pinning.create(message.name, requests, self._now)[1])
+        self._carry_out(self.pinning.create(message.name, requests, self.now)[1])
 
     def do_delete(self, name: str) -> None:
         del self.dags[name], self.plans[name]
-        self._carry_out(self.pinning.release(name, self._now))
+        self._carry_out(self.pinning.release(name, self.now))
 
     def do_restart(self) -> None:
         self.pinning = Pinning(
-            self._table, self._rng, functions_per_executor=self._capacity, pin_timeout_s=10.0, settle_s=1.0
+            self.table, self._rng, functions_per_executor=self._capacity, pin_timeout_s=10.0, settle_s=1.0
         )
         self.do_reconcile()
 
     def do_reconcile(self) -> None:
         dags = {name: self.dags[name][1] for name in self.plans}
         creating = self.dags.keys() - self.plans.keys()
-        self._carry_out(self.pinning.reconcile(dags, creating, self._now, self._now))
+        self._carry_out(self.pinning.reconcile(dags, creating, self.now, self.now))
 
     def do_show(self) -> None:
         held = self.pinning.held()
-        for executor, known in sorted(self._table.executors.items()):
+        for executor, known in sorted(self.table.executors.items()):
             functions = []
             for function in sorted(known.functions):
                 dags = [pin.dag for pin in held if (pin.address, pin.function) == (executor, function)]
@@ -240,11 +239,11 @@ class SchedulerWorld:
         id = (
             header.fields.result_key
             if not header.is_dag and header.fields.result_key
-            else self._owner.new_id()
+            else self.owner.new_id()
         )
-        for _, error in self._owner.submit(header, [id], [arguments], self._now):
+        for _, error in self.owner.submit(header, [id], [arguments], self.now):
             self._say(f"refused: {error}")
-        if any(each.id == id for each in self._owner.dispatcher.waiting):
+        if any(each.id == id for each in self.dispatcher.waiting):
             self._say(f"{id} waits for an executor")
         self._flush(show)
 
@@ -252,11 +251,11 @@ class SchedulerWorld:
         """The sink of the last call is done. Its executor sends the continuation that its schedule had."""
         continuation = self._continuations.pop()
         continuation.result = values(result)[0].SerializeToString(deterministic=True)
-        self._owner.continue_dag(continuation, self._now)
+        self.owner.continue_dag(continuation, self.now)
 
     def _flush(self, show: Callable[[Sends], None]) -> None:
-        self._owner.send_waiting(self._now)
-        effects = self._owner.effects
+        self.turn()
+        effects, self.effects = self.effects, Effects()
         if effects.to_originals:
             show(effects.to_originals)
         for schedule in _schedules(effects.to_originals)[:1]:
@@ -266,11 +265,10 @@ class SchedulerWorld:
         errors = [(to, error) for to, (error,) in effects.to_callers]
         errors += [
             (f"key {w.key}{f' (causal, by {w.writer})' if w.writer else ''}", w.content)
-            for w in effects.writes
+            for w in self.answer_writes()
         ]
         for to, error in errors:
             self._say(f"{to} <- {error_of(error).removeprefix('ERROR: ')}")
-        effects.to_originals, effects.to_callers, effects.writes = [], [], []
 
     def _send(self, sends: Sends) -> None:
         for executor, kind, message in sends:
@@ -292,32 +290,32 @@ class SchedulerWorld:
 
     def do_statistics(self) -> None:
         """Show which calls were counted since the last time."""
-        batch = self._owner.dispatcher.arrivals.take()
+        batch = self.dispatcher.arrivals.take()
         if batch is not None:
             self._say(f"functions: {batch.functions}, seconds between calls of DAGs: {batch.dags}")
 
     # --- time ---
 
     def do_later(self, duration: str) -> None:
-        start, until = self._now, self._now + float(duration.removesuffix("s"))
-        while self._now < until:
-            self._now = min(self._now + STEP_S, until)
+        start, until = self.now, self.now + float(duration.removesuffix("s"))
+        while self.now < until:
+            self.now = min(self.now + STEP_S, until)
             before = len(self._output)
             for executor in self.functions:
-                if executor in self._table.executors and executor not in self._silent:
-                    self._table.on_status(self._status(executor), self._now)
+                if executor in self.table.executors and executor not in self._silent:
+                    self.table.on_status(self._status(executor), self.now)
             self._tick()
             self._output[before:] = [
-                f"after {self._now - start:g} s: {line}" for line in self._output[before:]
+                f"after {self.now - start:g} s: {line}" for line in self._output[before:]
             ]
 
     def do_suspend(self, duration: str) -> None:
-        self._now += float(duration.removesuffix("s"))
+        self.now += float(duration.removesuffix("s"))
         self._tick()
 
     def _tick(self) -> None:
-        self._carry_out(self.pinning.tick(self._now))
-        for executor in self._table.remove_silent(self._now, STEP_S):
+        self._carry_out(self.pinning.tick(self.now))
+        for executor in self.table.remove_silent(self.now, STEP_S):
             self._say(f"{address_text(executor)} counts as gone")
             self._on_gone(executor)
 

@@ -7,8 +7,8 @@ from ray_sched.core.calls.inputs import LOST, UNKNOWN
 from ray_sched.core.calls.results import RESTORED_S
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import answer_forms
-from tests.core.group import ADDRESS, CLIENT, error_of, ids, value
-from tests.core.pipelines import SIZE, Pipelines, inputs_of, ip
+from tests.world.messages import ADDRESS, CLIENT, error_of, ids, value
+from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 

@@ -14,7 +14,8 @@ from ray_sched.ingress import call_reports
 from ray_sched.serialization.values import loads
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import RUNNING, Group, arguments, error_of, given, header, ids, value
+from tests.world.group import Group
+from tests.world.messages import RUNNING, arguments, error_of, given, header, ids, value
 
 
 def block(count: int) -> bytes:

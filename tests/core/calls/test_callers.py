@@ -10,7 +10,7 @@ from ray_sched.core.calls.effects import Effects
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, CLIENT, header
+from tests.world.messages import ADDRESS, CLIENT, header
 
 STREAM = 7
 

@@ -12,9 +12,10 @@ from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CHAIN, DIAMOND, ON_GPU, Group, arguments, functions, header, ids
 from tests.dags import dag
 from tests.original import LIMITS
+from tests.world.group import Group
+from tests.world.messages import CHAIN, DIAMOND, ON_GPU, arguments, functions, header, ids
 
 FIRST = "10.0.0.1", 0
 

@@ -9,7 +9,8 @@ from ray_sched.core.calls.handed_over import EXECUTOR_ENDED, INGRESS_ENDED, LAST
 from ray_sched.core.calls.results import RESTORED_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CHAIN, Group, error_of
+from tests.world.group import Group
+from tests.world.messages import CHAIN, error_of
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CHAIN, DIAMOND, arguments, error_of, functions, header, ids, value
-from tests.core.pipelines import Pipelines, inputs_of, ip
+from tests.world.messages import CHAIN, DIAMOND, arguments, error_of, functions, header, ids, value
+from tests.world.pipelines import Pipelines, inputs_of, ip
 
 RESULT_LOST = cb.RemoteError.RESULT_LOST
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])

@@ -15,8 +15,8 @@ from ray_sched.errors import QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, error_of, ids
-from tests.core.pipelines import SIZE, Pipelines, inputs_of, ip
+from tests.world.messages import ADDRESS, error_of, ids
+from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 

@@ -13,7 +13,8 @@ from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CHAIN, DIAMOND, RUNNING, Group, header, ids, value
+from tests.world.group import Group
+from tests.world.messages import CHAIN, DIAMOND, RUNNING, header, ids, value
 
 
 @pytest.fixture

@@ -15,7 +15,8 @@ from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CHAIN, DIAMOND, RUNNING, WAITING, Group, arguments, given, header, ids, value
+from tests.world.group import Group
+from tests.world.messages import CHAIN, DIAMOND, RUNNING, WAITING, arguments, given, header, ids, value
 
 BOTH_JOURNALS = pytest.mark.parametrize("from_snapshot", [False, True])
 

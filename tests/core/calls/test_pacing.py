@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import marshal
 import math
 import random
 from collections.abc import Callable
@@ -18,8 +19,8 @@ from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import QueueFullError
 from ray_sched.ingress.call_reports import one_call
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import ids
-from tests.core.pipelines import SIZE, Pipelines, ip
+from tests.world.messages import ids
+from tests.world.pipelines import SIZE, Pipelines, ip
 
 PARTS = 24
 FEW = 10
@@ -44,12 +45,6 @@ class Graphs(Pipelines):
         self._seen = 0
         for tid in range(executors):
             self.join(tid, ip=ip(0))
-
-    def flush(self) -> list[RunRequest]:
-        runs = super().flush()
-        while self.owner.due_at() <= self.now:  # as the loop of the Ingress does
-            runs += super().flush()
-        return runs
 
     def loads(self, prefix: str = "", parts: int = PARTS, **fields: Any) -> list[str]:
         names = [f"{prefix}load {index}" for index in range(parts)]
@@ -176,7 +171,8 @@ def test_a_slow_step_holds_at_most_a_quarter_of_the_parts_and_takes_no_longer(
     graph(group, parts)
     assert group.run() == pytest.approx(parts + (graph is fold_of_loads_with_a_small_input), abs=0.1)
     assert group.peak <= parts // 4
-    holds = sum(b"hold" in record and b"load " in record for record in group.journal)
+    journal = [marshal.dumps(record) for records in group.files.journal.records() for record in records]
+    holds = sum(b"hold" in record and b"load " in record for record in journal)
     assert holds <= 6 * parts, "a step does not make all producers wait anew"
     group.check_done()
 

@@ -9,8 +9,8 @@ import pytest
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import MAX_TAKEN_BYTES, WaitingCalls
-from tests.core.group import header
 from tests.core.work import steps_of
+from tests.world.messages import header
 
 
 class Waiting(WaitingCalls):

@@ -9,7 +9,8 @@ from ray_sched.core.calls.results import RESTORED_S, SENT_WHOLE_BYTES, UNCONFIRM
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, CLIENT, Group, value
+from tests.world.group import Group
+from tests.world.messages import ADDRESS, CLIENT, value
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import pytest
 
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import RUNNING, Group, header, ids, value
+from tests.world.group import Group
+from tests.world.messages import RUNNING, header, ids, value
 
 A = "10.0.0.1", 0
 TIMEOUT_S = 10.0

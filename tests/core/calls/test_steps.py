@@ -11,9 +11,10 @@ from ray_sched.core.executing.requests import RunRequest
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import DIAMOND, RUNNING, Group, arguments, functions, given, header, value
-from tests.core.pipelines import SIZE, Pipelines, inputs_of, ip
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import DIAMOND, RUNNING, arguments, functions, given, header, value
+from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
 
 ORIGINAL = "tcp://10.0.0.8:1"
 

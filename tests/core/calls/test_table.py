@@ -30,7 +30,7 @@ from ray_sched.core.calls.states import (
     State,
 )
 from ray_sched.core.calls.table import SNAPSHOT_CALLS, CallTable, IllegalTransitionError
-from tests.core.group import header
+from tests.world.messages import header
 
 THERE = "10.0.0.1", 0
 AFTER: dict[str, State] = {

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.core.jobs.head import Head
+from tests.world.head import Head
 
 
 @pytest.fixture

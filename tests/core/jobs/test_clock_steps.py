@@ -8,8 +8,9 @@ from ray_sched.core.clock import SETTLE_S
 from ray_sched.core.owner.attempts import LONGEST_JOB_PAUSE_S
 from ray_sched.core.placement.rules import Start
 from ray_sched.wire import jobs_pb2
-from tests.core.jobs.head import DAY, HOUR, START, Head
 from tests.core.jobs.test_schedules import listed, schedule
+from tests.world.head import DAY, HOUR, Head
+from tests.world.world import START
 
 YEAR = 365 * DAY
 

@@ -10,8 +10,8 @@ import pytest
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import DIAMOND, given
-from tests.core.jobs.head import HOUR, Head
+from tests.world.head import HOUR, Head
+from tests.world.messages import DIAMOND, given
 
 ALERT = pb.FailureHandler(function="alert")
 RESTARTS = [Head.restart_ingress, Head.lose_power, Head.down_and_up]

@@ -14,10 +14,9 @@ from ray_sched.ingress.job_handler import SETTLE_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
-from tests.core.group import error_of, header
-from tests.core.jobs.head import HOUR, Head
 from tests.core.jobs.test_clock_steps import step
-from tests.ingress.handlers import PEER
+from tests.world.head import HOUR, Head
+from tests.world.messages import PEER, header
 
 
 def test_a_cancel_is_on_the_disk_when_it_returns_although_the_store_is_stuck(head: Head) -> None:
@@ -44,7 +43,7 @@ def test_a_call_fails_if_its_input_is_refused_on_a_full_disk(head: Head) -> None
     job = pb.Batch(header=header(detached=True).raw, ids=["job"], arguments=[b""])
     call = pb.Batch(header=header().raw, ids=["call"], arguments=[b""], inputs=[pb.InputIds(ids=["job"])])
     head.ask(head.handler.requests.on_submit, pb.Submit(batches=[job, call]))
-    assert "the disk is full" in error_of(head.answers["call"])
+    assert "the disk is full" in head.error("call")
 
 
 def test_a_failed_attempt_that_only_the_journal_has_counts_against_its_rate(head: Head) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from ray_sched.core.stats import tallies
 from ray_sched.wire import jobs_pb2 as pb
-from tests.core.jobs.head import DAY, HOUR, Head
+from tests.world.head import DAY, HOUR, Head
 
 WEEK_MINUTES = 7 * 24 * 60
 

@@ -8,8 +8,8 @@ import pytest
 
 from ray_sched.core.calls.effects import Write
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import DIAMOND
-from tests.core.jobs.head import DAY, FOR_STORE, HOUR, Head
+from tests.world.head import DAY, FOR_STORE, HOUR, Head
+from tests.world.messages import DIAMOND
 
 Restart = Callable[[Head], None]
 restarts = pytest.mark.parametrize(
@@ -48,7 +48,6 @@ def test_with_zero_a_restart_leaves_the_key_with_the_one_that_waits(head: Head, 
 
 def test_a_call_that_its_executor_returns_has_not_started(head: Head) -> None:
     holder(head, "returned")
-    assert head.node
     call = head.calls["returned"]
     head.owner.take_back(call, head.now + 10, head.now)
     head.node.outcomes.end(head.node.open[0], pb.Outcome(kind=pb.Outcome.RETURNED))
@@ -80,5 +79,5 @@ def test_the_result_lasts_as_long_as_the_key(head: Head) -> None:
     holder(head, "job", key_ttl_s=30 * DAY)
     head.is_store_stuck = True
     head.finish(FOR_STORE)
-    writes: list[Write] = [write for write in head._writes if write.call is not None]
+    writes: list[Write] = [write for write in head.writes if write.call is not None]
     assert [write.ttl_s(int(DAY)) for write in writes] == [30 * DAY]

@@ -20,8 +20,10 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, CHAIN, CLIENT, DIAMOND, Node, error_of, given, header, value
-from tests.core.jobs.head import DAY, FOR_STORE, HOUR, PROGRAM, START, Head
+from tests.world.head import DAY, FOR_STORE, HOUR, PROGRAM, Head
+from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, error_of, given, header, value
+from tests.world.node import Node
+from tests.world.world import START
 
 PLAIN: dict[str, Any] = {"detached": False, "caller": CLIENT, "reply_to": ADDRESS}
 
@@ -70,7 +72,7 @@ def test_the_end_is_committed_after_the_result_is_stored_and_then_the_job_leaves
     assert not commits
     head.is_store_stuck, head.is_disk_full = False, True
     head.settle()
-    assert head.store == {ONCE + "a": value(FOR_STORE)} and "a" in head.calls
+    assert head.stored == {ONCE + "a": value(FOR_STORE)} and "a" in head.calls
     head.is_disk_full = False
     head.later(1)
     assert not head.calls and head.states() == {"a": ("done", 1)}
@@ -171,12 +173,12 @@ def test_jobs_wait_for_executors_after_a_start(head: Head) -> None:
     head.finish()
     head.submit("c")
     head.submit("d", name=DIAMOND)
-    head.node = None
+    del head.nodes[0]
     head.lose_power()
     head.owner.dispatcher.to_add["cpu"] = "no further one can start"
     for _ in range(10):
         head.later(40)
-    head.node = Node(("10.0.0.1", 0))
+    head.nodes[0] = Node(("10.0.0.1", 0))
     head.later(10)
     assert {*head.finish_all()} == {"c", "d"}
 
@@ -332,7 +334,6 @@ def test_a_job_keeps_the_inputs_that_are_there_and_waits_for_other_jobs(head: He
 
 
 def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
-    assert head.node
     head.submit("plain", **PLAIN)
     head.submit("job", inputs=["plain"], delay_s=HOUR)
     reference = cb.BlobRef(name="large", size=10**7, machines=["10.0.0.1"])
@@ -352,7 +353,6 @@ def test_a_job_that_fails_before_its_large_input_is_stored_can_be_run_again(
     stopped: Head, is_durable: bool
 ) -> None:
     head = stopped.up(is_durable=is_durable)
-    assert head.node
     head.submit("plain", **PLAIN)
     head.submit("job", inputs=["plain"])
     head.owner.results.depart(CLIENT, head.now)
@@ -427,7 +427,7 @@ def test_a_failed_job_runs_again_with_its_id_and_all_its_retries(head: Head, fai
     retried = head.retry("a", "x")
     assert retried.ids == ["a"] and "no such job" in retried.refused["x"]
     assert "it is running" in head.retry("a").refused["a"]
-    assert ONCE + "a" not in head.store and head.watch("a") == "sent" and not head.answers
+    assert ONCE + "a" not in head.stored and head.watch("a") == "sent" and not head.answers
     assert head.submit("b", key="k") == "a"
     head.restart_ingress()
     head.fail()
@@ -463,7 +463,7 @@ def test_the_store_keeps_what_open_and_failed_jobs_use(head: Head) -> None:
 
 def test_the_dag_of_a_waiting_job_is_kept_each_hour(head: Head) -> None:
     kept: list[Any] = []
-    head.keep_dags = kept.append  # type: ignore[attr-defined]
+    head.keep_dags = kept.append  # type: ignore[method-assign]
     head.submit("a", name=CHAIN, delay_s=2.5 * HOUR)
     for _ in range(5):
         head.later(HOUR)
@@ -484,7 +484,7 @@ def test_from_the_drain_on_only_running_calls_go_on(head: Head) -> None:
         head.submit("refused", **PLAIN)
     head.submit("nested", depth=1, **PLAIN)
     head.submit("late job", depth=1)
-    assert "the group was stopped" in error_of(head.answers["plain"])
+    assert "the group was stopped" in head.error("plain")
     assert sorted(head.finish_all()) == ["dag"] * 4 + ["nested"]
     assert head.owner.drain(head.now) == 0
     head.down_and_up()
@@ -508,9 +508,7 @@ def test_without_a_path_jobs_end_with_the_group(stopped: Head) -> None:
     head = stopped.up(is_durable=False)
     head.submit("a", "b", retries=1, caller=CLIENT, reply_to=ADDRESS)
     head.handler.stop(head.now)
-    assert "was stopped before" in error_of(head.answers["a"]) and "did not start" in error_of(
-        head.answers["b"]
-    )
+    assert "was stopped before" in head.error("a") and "did not start" in head.error("b")
 
 
 @pytest.mark.parametrize("has_files", [False, True])

@@ -9,9 +9,9 @@ import pytest
 
 from ray_sched.core.owner.attempts import chosen_pause_s
 from ray_sched.errors import RaySchedError
-from tests.core.group import DIAMOND
-from tests.core.jobs.head import DAY, HOUR, Head
 from tests.core.jobs.test_clock_steps import YEAR, both_ways, step
+from tests.world.head import DAY, HOUR, Head
+from tests.world.messages import DIAMOND
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import ADDRESS, CLIENT, DIAMOND, value
-from tests.core.jobs.head import DAY, FOR_STORE, HOUR, Head
+from tests.world.head import DAY, FOR_STORE, HOUR, Head
+from tests.world.messages import ADDRESS, CLIENT, DIAMOND, value
 
 OF_CLIENT: dict[str, Any] = {"caller": CLIENT, "reply_to": ADDRESS}
 
@@ -42,12 +42,11 @@ def test_a_small_result_needs_no_write_and_is_read_by_id_and_by_store_key(
     while head.running:
         head.finish(7)
     restart(head)
-    assert not head.store and head.states() == {"a": ("done", 1)}
+    assert not head.stored and head.states() == {"a": ("done", 1)}
     assert head.result("a") == read(store, "a") == value(7)
 
 
 def test_the_end_of_a_job_shares_the_commit_of_the_next_one(head: Head) -> None:
-    assert head.node
     head.submit("a")
     commits: list[Commit] = []
     head.before_commit = commits.append
@@ -87,13 +86,13 @@ def test_a_result_expires_as_one_in_the_store_does(
 def test_the_key_of_a_job_leads_to_its_result(head: Head) -> None:
     head.submit("a", key="k")
     head.finish(7)
-    assert head.store == {RESULTS + "k": answer_forms.stored_at(ONCE + "a")}
+    assert head.stored == {RESULTS + "k": answer_forms.stored_at(ONCE + "a")}
 
 
 def test_the_row_comes_before_the_error_of_an_earlier_attempt(head: Head, store: Store) -> None:
     head.submit("a")
     head.fail()
-    store.put(ONCE + "a", LWW(1, error := head.store[ONCE + "a"]))  # `retry` will fail to remove it
+    store.put(ONCE + "a", LWW(1, error := head.stored[ONCE + "a"]))  # `retry` will fail to remove it
     assert read(store, "a") == error
     head.retry("a")
     head.finish(7)
@@ -118,4 +117,4 @@ def test_the_store_gets_the_results_that_a_row_cannot_serve(
     head = stopped.up(**settings)
     head.submit("a", **fields)
     head.finish(result)
-    assert head.store[fields.get("result_key", ONCE + "a")] == value(result)
+    assert head.stored[fields.get("result_key", ONCE + "a")] == value(result)

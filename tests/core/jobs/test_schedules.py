@@ -11,8 +11,9 @@ from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire.calls_pb2 import CallOptions
-from tests.core.group import arguments, given, header
-from tests.core.jobs.head import DAY, HOUR, START, Head
+from tests.world.head import DAY, HOUR, Head
+from tests.world.messages import arguments, given, header
+from tests.world.world import START
 
 
 def schedule(

@@ -7,8 +7,8 @@ from ray_sched.core.pins.fresh_processes import TURN_S
 from ray_sched.core.placement.replicas import IDLE_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.kinds import CPU
-from tests.core.group import functions
 from tests.core.placement.test_replicas import Models
+from tests.world.messages import functions
 
 
 def serving(executors: int, replicas: int, *, is_full: bool = False) -> Models:

@@ -10,8 +10,9 @@ from ray_sched.core.catalog.function_settings import FunctionSettings, private_n
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement import function_queues
 from ray_sched.errors import BadMessageError
-from tests.core.group import CHAIN, Group, functions, given, header, ids
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import CHAIN, functions, given, header, ids
 
 
 def group_with(executors: int = 1, **settings: FunctionSettings) -> Group:

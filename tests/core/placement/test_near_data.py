@@ -4,8 +4,8 @@ import pytest
 
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.near_data import PATIENCE
-from tests.core.group import ids
-from tests.core.pipelines import SIZE, Pipelines, ip
+from tests.world.messages import ids
+from tests.world.pipelines import SIZE, Pipelines, ip
 
 
 def busy_with_a_result() -> tuple[Pipelines, RunRequest]:

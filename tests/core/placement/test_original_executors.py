@@ -11,8 +11,9 @@ from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.group import CHAIN, Group, functions, ids
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import CHAIN, functions, ids
 
 OF_ORIGINAL_CLIENT = {"caller": "", "reply_to": ""}
 PROMISES = {

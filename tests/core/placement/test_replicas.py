@@ -14,7 +14,8 @@ from ray_sched.core.placement.replicas import IDLE_S, LINGER_S, ReplicasWanted
 from ray_sched.core.placement.scaling import needed_by_calls
 from ray_sched.wire.internal_pb2 import RunTime
 from tests.core.checks import check_pins
-from tests.core.group import Group, functions, header, ids
+from tests.world.group import Group
+from tests.world.messages import functions, header, ids
 
 PIN_TIMEOUT_S = 10.0
 PRIVATE = private_name("f~1", FunctionSettings(replicas=1, program="program"))
@@ -39,10 +40,9 @@ class Models(Group):
         for name, number in replicas.items():
             self.register(name, number)
 
-    def _start(self) -> None:
-        super()._start()
-        self.dispatcher.functions.replicas.learn(self.public, {})
+    def _learn(self) -> None:
         self.dispatcher.functions.replicas.is_running = self.programs.__contains__
+        super()._learn(self.public)
 
     def start_policy(self, silent: int | None = None) -> None:
         self.known = ExecutorTable(self.config)
@@ -218,7 +218,8 @@ def test_new_code_loads_on_one_executor_while_the_old_one_serves() -> None:
 def test_a_private_function_is_pinned_from_its_first_call_until_its_program_ends() -> None:
     group = Models(2)
     group.call(PRIVATE)
-    assert group.dispatcher.functions.replicas.is_due
+    [wanted] = [event for event in group.events if isinstance(event, ReplicasWanted)]
+    assert [*wanted.numbers.values()] == [1], "the Policy hears it before the next heartbeat"
     group.later(0.5)
     group.finish(*group.ready())
     group.restart()

@@ -4,7 +4,8 @@ import pytest
 
 from ray_sched.core.placement.reserve import QUIET_S, STUCK_S
 from ray_sched.core.placement.scaling import needed_by_calls
-from tests.core.group import CHAIN, DIAMOND, Group, functions, ids
+from tests.world.group import Group
+from tests.world.messages import CHAIN, DIAMOND, functions, ids
 
 
 def group_of(executors):

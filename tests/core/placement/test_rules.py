@@ -9,8 +9,9 @@ from ray_sched.ingress import call_reports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
-from tests.core.group import CHAIN, DIAMOND, RUNNING, Group, functions, header, ids
-from tests.core.jobs.head import Head
+from tests.world.group import Group
+from tests.world.head import Head
+from tests.world.messages import CHAIN, DIAMOND, RUNNING, functions, header, ids
 
 
 def limited(executors=4, concurrency=0, rate=0, window_s=10.0, **settings):

@@ -9,8 +9,9 @@ import pytest
 
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.scaling import MAX_STARTING, SETTLE_S, Placed, Scaling, needed_by_calls
-from tests.core.group import Group, header
 from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import header
 
 IDLE_S = 60.0
 

@@ -6,7 +6,8 @@ import pytest
 
 from ray_sched.core.placement.scaling import needed_by_calls
 from ray_sched.errors import BadMessageError
-from tests.core.group import CHAIN, Group, functions, header, ids
+from tests.world.group import Group
+from tests.world.messages import CHAIN, functions, header, ids
 
 
 def serve(group: Group, **kinds: str) -> None:

@@ -9,7 +9,8 @@ from ray_sched.core.executing.requests import RunRequest
 from ray_sched.wire import answer_forms, kinds
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.group import CLIENT, Group, arguments, header
+from tests.world.group import Group
+from tests.world.messages import CLIENT
 
 SIZE = 50_000_000
 """Moving so many bytes takes a second."""
@@ -35,15 +36,7 @@ class Pipelines(Group):
 
     def needs(self, id: str, *inputs: str, name: str = "f", **fields: Any) -> list[RunRequest]:
         """Make a call with inputs. Raises its refusal."""
-        message: Any = arguments(id)
-        if name in self.plans:
-            message = cb.DagCall(function_args={self.plans[name].names[0]: message})
-        shared = header(name, is_dag=name in self.plans, **fields)
-        refusals = self.owner.submit(shared, [id], [message.SerializeToString()], self.now, b"", [inputs])
-        runs = self.flush()
-        for _, error in refusals:
-            raise error
-        return runs
+        return self.call(name, id, id, inputs=[inputs], **fields)
 
     def finish_large(self, run: RunRequest, size: int = SIZE) -> list[RunRequest]:
         node = self.nodes[tid := self.tid(run)]

@@ -1,0 +1,87 @@
+"""The files of the Ingress in memory, for worlds that need no real ones."""
+
+from __future__ import annotations
+
+import marshal
+import sqlite3
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from ray_sched.core.calls.programs import Program
+from ray_sched.ingress import earlier_files
+from ray_sched.ingress.handler import Files
+from ray_sched.ingress.job_file import JobFile
+from ray_sched.kvs.history_table import CREATE_HISTORY
+
+_NO_EARLIER_FILES = {name: Path(__file__).with_name("no such folder") / name for name in earlier_files.NAMES}
+
+
+def in_memory(journal: JournalInMemory | None = None, jobs: JobsInMemory | None = None) -> Files:
+    files: Any = journal or JournalInMemory(), ProgramsInMemory(), _NO_EARLIER_FILES, jobs or JobsInMemory()
+    return Files(*files)
+
+
+class JournalInMemory:
+    """Has the methods of `StoreJournal` that a small table needs."""
+
+    is_complete, is_behind, size = True, False, 0
+    snapshot: Callable[[], Iterable[Any]]
+
+    def __init__(self) -> None:
+        self.written: list[bytes] = []
+
+    def records(self) -> Iterable[Any]:
+        return map(marshal.loads, self.written)
+
+    def append(self, records: list[Any]) -> None:
+        self.written.append(marshal.dumps(records))
+
+    def rewrite(self) -> None:
+        self.written = [*map(marshal.dumps, self.snapshot())]
+
+
+class ProgramsInMemory(dict[int, Program]):
+    def add(self, number: int, record: Program) -> None:
+        self[number] = record
+
+    def remove(self, number: int) -> None:
+        self.pop(number, None)
+
+    def all(self) -> dict[int, Program]:
+        return self
+
+
+class _Connection(sqlite3.Connection):
+    def transaction(self) -> _Connection:
+        self.execute("BEGIN")
+        return self
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class JobsInMemory(JobFile):
+    """The real `JobFile`, on a database in memory."""
+
+    def __init__(self) -> None:
+        super().__init__("", is_durable=False)
+        self._format()
+
+    def _format(self) -> None:
+        self._connections.clear()
+        self._connection: Any = sqlite3.connect(
+            ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
+        )
+        for statement in CREATE_HISTORY:  # the store creates this table
+            self._connection.execute(statement)
+
+    def _connect(self) -> Any:
+        self._connections[2:] = []  # each process opens it again
+        return self._connection
+
+    def is_used(self, key: str) -> bool:
+        return bool(self._read("SELECT 1 FROM uses WHERE key = ?", key))
+
+    def ids(self) -> list[str]:
+        return [id for (id,) in self._read("SELECT id FROM jobs")]
