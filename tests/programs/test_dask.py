@@ -373,7 +373,20 @@ class Wrapper:
         self.content[index if type(self.content) is np.ndarray else str(index)] = block
 
 
-@pytest.mark.parametrize("target", [np.ones(4), dask.delayed(np.ones)(4), Wrapper(np.zeros(4)), Wrapper({})])
+class AsLists(Wrapper):
+    def __setitem__(self, index, block):
+        self.content[0] = block.tolist()
+
+
+class AsNumbers(Wrapper):
+    def __setitem__(self, index, block):
+        self.content.update(enumerate(block.tolist(), index[0].start))
+
+
+IN_MEMORY = Wrapper(np.zeros(4)), Wrapper({}), AsLists({}), AsLists(np.empty(1, object)), AsNumbers({})
+
+
+@pytest.mark.parametrize("target", [np.ones(4), dask.delayed(np.ones)(4), *IN_MEMORY])
 def test_a_write_to_a_copy_is_refused(client, target):
     with pytest.raises(BadMessageError, match="only to a copy: use the array that compute returns"):
         da.store(da.ones(4, chunks=2), target, scheduler=client)

@@ -1,7 +1,8 @@
 """Refuses writes that would reach only a copy of an object of the program.
 
 The executor checks the target of `dask.array.store`, because another task may have made that target. Any
-object can be one. So a write counts as lost if it changes the arrays or bytes in the target's own pickle.
+object can be one. So a write counts as lost if it changes the data in the target's own pickle: arrays,
+bytes, or the numbers in lists and dictionaries.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import io
 import sys
+from numbers import Number
 from typing import Any, Final
 
 import cloudpickle
@@ -60,8 +62,11 @@ class _Digester(cloudpickle.Pickler):  # type: ignore[misc]
         self.hash = hashlib.sha256()
 
     def persistent_id(self, obj: Any) -> int | None:
-        if locks.is_instance(obj, "numpy", "ndarray"):
+        if locks.is_instance(obj, "numpy", "ndarray") and not obj.dtype.hasobject:
             self.hash.update(obj.tobytes())
+        elif type(obj) in (list, dict):
+            self.hash.update("".join(map(repr, _numbers_in(obj))).encode())
+            return None
         elif type(obj) in (bytes, bytearray):
             self.hash.update(obj)
         elif not locks.is_lock(obj) and not isinstance(obj, type):
@@ -69,8 +74,15 @@ class _Digester(cloudpickle.Pickler):  # type: ignore[misc]
         return 0
 
 
+def _numbers_in(container: list[Any] | dict[Any, Any]) -> list[Any]:
+    """Return the numbers in a list or a dictionary. Attributes, such as a count of writes, are left out."""
+    if isinstance(container, list):
+        return [[item] for item in container if isinstance(item, Number)]
+    return [item for item in container.items() if isinstance(item[1], Number) and type(item[0]) is not str]
+
+
 def _digest(target: Any) -> bytes:
-    """Return a hash of the arrays and bytes in an object's pickle."""
+    """Return a hash of the arrays, bytes and numbers in an object's pickle."""
     digester = _Digester()
     try:
         digester.dump(target)
