@@ -29,6 +29,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 
+from ray_sched.executor.process import forks
+
 MAX_BYTES: Final = 1_000_000
 """Functions that refer to more data are only sent to forked processes, which have the data already."""
 
@@ -52,6 +54,7 @@ def prepare() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def in_child() -> None:
+        forks.mark_as_child()
         if os.getppid() == executor:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             for descriptor, identity in _sockets():

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
+from ray_sched.executor.process.forks import end_if_child
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
@@ -92,10 +93,11 @@ def call(
         else:
             positional, named = _split(arguments, keywords)
             result = function(library, *positional, **named)
-    except TypeError as error:
-        return Failed((is_checked and _bad_arguments(function, library, arguments, keywords)) or error)
     except BaseException as error:
-        return Failed(error)
+        end_if_child(error)
+        may_be_arguments = is_checked and isinstance(error, TypeError)
+        return Failed((may_be_arguments and _bad_arguments(function, library, arguments, keywords)) or error)
+    end_if_child()
     return WholeTuple(result) if type(result) is tuple and is_plain(function) else result
 
 
@@ -127,7 +129,9 @@ def call_batch(
                 else _of_dag(function, library, [*rows.values()])
             )
         except BaseException as error:
+            end_if_child(error)
             given = [error] * len(rows)
+        end_if_child()
         for position, result in zip(rows, given, strict=True):
             if isinstance(result, BaseException):
                 results[position] = Failed(result)
