@@ -6,6 +6,7 @@ import contextlib
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,7 +24,7 @@ from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.process import memory_guard, previous_process
+from ray_sched.executor.process import alarm, memory_guard, previous_process
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
@@ -167,6 +168,7 @@ class Components:
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
+        self.set_alarm: Callable[[float], None] = alarm.set_for if owns_process else lambda ends_at: None
         if owns_process:
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()

@@ -7,7 +7,7 @@ import pytest
 from tests.programs.conftest import Program
 
 START = """
-import collections, concurrent.futures, os, sys, threading, time
+import collections, concurrent.futures, os, re, sys, threading, time
 import ray_sched
 
 client = ray_sched.connect(timeout_s=60)
@@ -23,6 +23,13 @@ def work(number, how=""):
         os._exit(1)
     if how == "hang":
         time.sleep(600)
+    if how == "regex":
+        re.match("(a+)+$", "a" * 99 + "b")  # it holds the GIL
+    if how.startswith("fork"):
+        if child := os.fork():
+            return how, os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if how != "fork, return":
+            raise SystemExit(3) if how == "fork, exit" else KeyError
     if how == "wait":
         while not os.path.exists("go"):
             time.sleep(0.01)
@@ -82,6 +89,24 @@ print(list(mapped(900, {450: "once"}, remote.options(retries=1))) == list(range(
 print(starts() - collections.Counter(range(900)))
 """, 1000)  # fmt: skip
     assert lines == ["{300: 'ExecutorDiedError', 650: 'TimeLimitError'}", "True", "True", "Counter({450: 1})"]
+
+
+@pytest.mark.slow
+def test_a_time_limit_stops_an_item_that_holds_the_gil(program: Program) -> None:
+    lines = run(program, """
+results = list(mapped(900, {300: "regex"}, client.function(work).options(time_limit_s=10), errors="return"))
+print({number: type(result).__name__ for number, result in enumerate(results) if result != number})
+print(starts() == collections.Counter(range(900)))
+""", 1000)  # fmt: skip
+    assert lines == ["{300: 'TimeLimitError'}", "True"]
+
+
+def test_a_forked_process_ends_with_its_item(program: Program) -> None:
+    lines = run(program, """
+results = list(mapped(50, {5: "fork, return", 6: "fork, exit", 7: "fork, raise"}))
+print(results[5:8], starts() == collections.Counter(range(50)))
+""", 50)  # fmt: skip
+    assert lines == ["[('fork, return', 0), ('fork, exit', 3), ('fork, raise', 1)] True"]
 
 
 def test_the_items_behind_a_slow_one_run_elsewhere(program: Program) -> None:

@@ -1,7 +1,8 @@
 """Finds out why the previous process of an executor ended.
 
 Each executor has a file. The memory guard writes its reason there before it kills the process. After a fatal
-signal, Python's `faulthandler` writes the signal and the stack there. The next process reads the file.
+signal, Python's `faulthandler` writes the signal and the stack there. After SIGALRM (`alarm.py`), it writes
+only the stacks. The next process reads the file.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import faulthandler
 import logging
 import os
 import re
+import signal
 import threading
 import traceback
 from typing import Final, NamedTuple
@@ -31,6 +33,8 @@ SIGNALS: Final = {
     "Floating": "SIGFPE",
 }
 """By the first word of the description that `faulthandler` writes."""
+HELD_GIL: Final = "the executor ended, because a function ran for longer than its time limit and held the GIL"
+_STACKS: Final = ("Thread 0x", "Current thread 0x")
 _FATAL: Final = re.compile(r"Fatal Python error: ((\w+).*)")
 _FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
@@ -54,19 +58,28 @@ def take_over(path: os.PathLike[str]) -> ProcessEnd:
     end = _parsed(memory_guard.register(path))
     if end.reason != ENDED:
         logger.warning("the previous process of this executor was killed: %s", end.traceback or end.reason)
-    faulthandler.enable(os.open(path, os.O_WRONLY | os.O_APPEND), all_threads=False)
-    # The crash of a forked process is not the end of the executor. So it goes to the standard error.
-    os.register_at_fork(after_in_child=lambda: faulthandler.enable(2, all_threads=False))
+    file = os.open(path, os.O_WRONLY | os.O_APPEND)
+    faulthandler.enable(file, all_threads=False)
+    faulthandler.register(signal.SIGALRM, file, chain=True)
+    os.register_at_fork(after_in_child=_leave_file)
     return end
+
+
+def _leave_file() -> None:
+    """The crash of a forked process is not the end of the executor. So it goes to the standard error."""
+    faulthandler.enable(2, all_threads=False)
+    faulthandler.unregister(signal.SIGALRM)
 
 
 def _parsed(text: str) -> ProcessEnd:
     if not text:
         return ProcessEnd()
+    if text.startswith(_STACKS):
+        return ProcessEnd(HELD_GIL, cb.RemoteError.TIME_LIMIT)
     fatal = _FATAL.match(text)
     if fatal is None:
         return ProcessEnd(text, cb.RemoteError.OUT_OF_MEMORY)
-    signal = f"{SIGNALS.get(fatal[2], 'a signal')} ({fatal[1]})"
+    cause = f"{SIGNALS.get(fatal[2], 'a signal')} ({fatal[1]})"
     frames = [
         traceback.FrameSummary(_unescaped(file), int(line), _unescaped(function))
         for file, line, function in reversed(_FRAME.findall(text))
@@ -76,9 +89,7 @@ def _parsed(text: str) -> ProcessEnd:
     ):
         del frames[0]
     stack = "".join(traceback.format_list(frames))
-    return ProcessEnd(
-        f"{ENDED}: {signal}", traceback=f"Traceback (most recent call last):\n{stack}{signal}\n"
-    )
+    return ProcessEnd(f"{ENDED}: {cause}", traceback=f"Traceback (most recent call last):\n{stack}{cause}\n")
 
 
 def _unescaped(name: str) -> str:

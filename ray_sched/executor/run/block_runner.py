@@ -8,7 +8,6 @@ a large result and a generator end as those of any call do.
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -54,13 +53,14 @@ class BlockRunner:
     ) -> None:  # fmt: skip
         """Run a started item, and the queued ones with its header, until `must_stop()` is true."""
         parts, header, count, began = self._parts, request.header, 0, running.began
-        library, limit_s = parts.functions.library_of(header.name), header.time_limit_s or math.inf
+        library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
         logs_each, unlogged = parts.load.usual_s(header.name) >= LOGGED_S, 0
         while True:
             is_logged = logs_each or not count
             result = self._result_of(request, function, library, is_logged and self._shows_arguments)
-            running.has_returned, now = True, time.monotonic()
+            running.on_return()
+            now = time.monotonic()
             run_s, count = now - running.began, count + 1
             value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
             if value is None:
@@ -75,8 +75,10 @@ class BlockRunner:
             if following is None:
                 break
             request = following
-            running.began, running.ends_at, running.has_returned = now, now + limit_s, False
+            running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
+            if limit_s:
+                running.set_limit(now + limit_s)
         parts.endings.count_runs(request, unlogged, (now - began) / count)
         parts.load.ran(header.name, now - began, now, count)
 

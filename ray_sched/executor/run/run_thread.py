@@ -79,8 +79,9 @@ class RunThread:
         self, parts: Components, on_departed: Callable[[], None], exit_process: Callable[[], None]
     ) -> None:
         self.running = RunningFunctions(
-            parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs
-        )
+            parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs,
+            parts.set_alarm,
+        )  # fmt: skip
         self.counts = {"dropped": 0, "expired": 0, "recovered": 0}
         self.last_work = time.monotonic()
         self.busy_since: float | None = time.monotonic()

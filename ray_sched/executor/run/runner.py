@@ -19,6 +19,7 @@ from ray_sched.core.executing.requests import DagRequest, RunRequest
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.prints import Prints
+from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.run.argument_reader import ArgumentReader, KeysMissingError
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
@@ -102,7 +103,7 @@ class Runner:
                 now, first.names, "{} is done, and {} follows", running.function, first.function
             )
             running.function, running.began = first.function, now
-        running.has_returned = True
+        running.on_return()
         ended, run_s = [], (now - running.began) / len(requests)
         for request, result in zip(requests, results, strict=True):
             if result is STARTED:
@@ -205,12 +206,13 @@ class Runner:
     @contextmanager
     def _untimed(self, running: RunningFunction) -> Iterator[None]:
         """Stop the clock of the time limit. The import of pydantic may take longer than a whole call."""
-        left_s, running.ends_at = running.ends_at - time.monotonic(), math.inf
+        left_s = running.ends_at - time.monotonic()
+        running.set_limit(math.inf)
         try:
             with self._unlocked:
                 yield
         finally:
-            running.ends_at = time.monotonic() + left_s
+            running.set_limit(time.monotonic() + left_s)
 
     def _call(
         self, request: RunRequest, function: Callable[..., Any], library: object, arguments: list[Any],
@@ -231,7 +233,9 @@ class Runner:
                 return []
             result = self.completed(result)
         except BaseException as error:
+            end_if_child(error)
             return Failed(error)
+        end_if_child()
         return WholeTuple(result) if type(result) is tuple else result
 
     def completed(self, result: Any) -> Any:

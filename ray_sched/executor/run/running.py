@@ -39,6 +39,17 @@ class RunningFunction:
     """How often it has begun to wait."""
     waiting_depth: int = 0
     """While it waits: only deeper calls may run."""
+    on_limit: Callable[[], None] = lambda: None
+    """Called when `ends_at` has changed."""
+
+    def set_limit(self, ends_at: float) -> None:
+        if ends_at != self.ends_at:
+            self.ends_at = ends_at
+            self.on_limit()
+
+    def on_return(self) -> None:
+        self.has_returned = True
+        self.set_limit(math.inf)
 
 
 class RunningFunctions:
@@ -48,6 +59,7 @@ class RunningFunctions:
         report: Reports the load to the schedulers.
         wake: Makes a thread that waits for messages look for other work.
         work_while: Does the run thread's work while the given condition is true. Called with the lock.
+        set_alarm: Gets the time at which the first time limit is over, whenever that may have changed.
     """
 
     def __init__(
@@ -58,6 +70,7 @@ class RunningFunctions:
         wake: Callable[[], None],
         work_while: Callable[[Callable[[], bool]], None],
         programs: LoadedPrograms | None = None,
+        set_alarm: Callable[[float], None] = lambda ends_at: None,
     ) -> None:
         self.all: list[RunningFunction] = []
         """All running functions, including those that wait."""
@@ -68,6 +81,7 @@ class RunningFunctions:
         self._wake = wake
         self._work_while = work_while
         self._programs = programs
+        self._set_alarm = set_alarm
         self._changed = threading.Condition(lock)
         """Notified when a function has ended or begins to wait."""
 
@@ -88,10 +102,15 @@ class RunningFunctions:
         if len(requests) > 1:
             limit_s = max([request.header.time_limit_s for request in requests])
             depth = max([request.header.depth for request in requests])
-        ends_at = now + limit_s if limit_s else math.inf
-        function = RunningFunction(requests[0].function, requests, depth, now, ends_at)
+        function = RunningFunction(requests[0].function, requests, depth, now, math.inf)
+        function.on_limit = self._on_limit
         self.all.append(function)
+        if limit_s:
+            function.set_limit(now + limit_s)
         return function
+
+    def _on_limit(self) -> None:
+        self._set_alarm(min([each.ends_at for each in self.all], default=math.inf))
 
     def begin_setup(self, function: str) -> RunningFunction:
         """Add the `setup` of a function, which starts now."""
@@ -108,6 +127,7 @@ class RunningFunctions:
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         self.all.remove(function)
+        function.set_limit(math.inf)
         self._load.is_late = False
         if self.all:
             self._changed.notify_all()

@@ -2,7 +2,8 @@
 
 Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
 Before that, the run gets an error, and the queued ones are returned.
-Async functions are cancelled instead (see `async_calls.py`).
+Async functions are cancelled instead (see `async_calls.py`). For functions that hold the GIL, see
+`process/alarm.py`.
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ class TimeLimits:
             has_ended = function.has_returned or function.requests is not requests
             if has_ended or function not in self._run_thread.running.all:
                 return
-            function.has_returned = parts.reports.is_ending = True
+            function.on_return()
+            parts.reports.is_ending = True
             run_s = time.monotonic() - function.began
             for request in function.requests:
                 parts.endings.end(request, Failed(error), run_s, run_s)
