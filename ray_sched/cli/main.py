@@ -357,9 +357,7 @@ def dag() -> None:
     metavar="FUNCTION=VALUE",
     help="For a DAG from register_dag: argument for one of its first functions. Repeat it for further ones.",
 )
-@click.option(
-    "--direct", is_flag=True, help="Get the result directly, instead of through the key-value store."
-)
+@click.option("--direct", is_flag=True, help="Has no effect: results always come directly.")
 @host_option
 @keys_option
 @_timeout
