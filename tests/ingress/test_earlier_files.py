@@ -59,4 +59,5 @@ def test_the_calls_are_taken_over_once(folder: Path, are_files_left: bool) -> No
     assert not any((folder / path.name).exists() for path in FILES.iterdir())
     if are_files_left:
         shutil.copytree(FILES, folder, dirs_exist_ok=True)
+        folder.chmod(0o700)  # the copy has the mode of the clone, which may be writable by others
     assert len(killed.runs) + len(Ingress(folder, killed.node).begin().finish_all()) == 9
