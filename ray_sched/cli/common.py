@@ -31,7 +31,7 @@ keys_option = click.option(
     "--keys",
     metavar="FOLDER",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Your keys, if the group requires them.",
+    help="Your access keys, if the group requires them.",
 )
 
 

@@ -308,7 +308,7 @@ def keys() -> None:
     default="keys",
     show_default=True,
     type=click.Path(file_okay=False, path_type=Path),
-    help="Folder with the keys of the group.",
+    help="Folder with the access keys of the group.",
 )
 def keys_new(name: str, folder: Path) -> None:
     """Create the access keys of a client.

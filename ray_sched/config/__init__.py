@@ -184,7 +184,7 @@ class ExecutorConfig:
     batch_size: int = setting(20, "Largest batch that a batching function gets at once.", minimum=1)
     reference_timeout_s: float = setting(
         0.0,
-        "Time that a call waits for the keys that its arguments refer to; 0: as long as it takes.",
+        "Time that a call waits for the store keys that its arguments name; 0: as long as it takes.",
         minimum=0,
     )
     schedule_timeout_s: float = setting(
