@@ -26,6 +26,7 @@ from tests.system.conftest import CONFIG
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+"""`test_guides.py` runs the guides, whose examples are files and commands."""
 EXAMPLE = re.compile(r"^ *```(python|bash)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^ *ray-sched (.*?)(?: +#.*)?$", re.MULTILINE)
 
@@ -136,6 +137,7 @@ def test_the_pages_name_only_settings_that_exist() -> None:
     known = {field.name for field in fields()}
     sections = {name.partition(".")[0] for name in known if "." in name}
     pattern = re.compile(rf"`((?:{'|'.join(sections)})\.(?!key)\w+)[`:]")
-    named = {name for page in PAGES for name in pattern.findall(page.read_text())}
+    pages = [*PAGES, *ROOT.glob("docs/guides/*.md")]
+    named = {name for page in pages for name in pattern.findall(page.read_text())}
     assert len(named) >= 10
     assert named - known == set()
