@@ -391,7 +391,8 @@ class RunThread:
             if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
                 caller.program = ""  # the calls that it makes must not end with one of these programs
             try:
-                if len(running.all) == 1 and (of_items := self._blocks.function_of(first)) is not None:
+                is_alone = len(running.all) == 1 and not run.batched
+                if is_alone and (of_items := self._blocks.function_of(first)) is not None:
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
                 ended = parts.runner.run(run, function)
