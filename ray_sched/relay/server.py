@@ -81,8 +81,9 @@ class _Client:
     def __init__(self, session: RelaySession) -> None:
         self.session = session
         self.peer = b""
-        """The present connection; empty if there is none."""
-        self.gone_at = 0.0
+        """The latest connection. Its last messages may be read after it was closed."""
+        self.gone_at: float | None = None
+        """When the relay found that connection closed; None while it is open."""
         self.requests: dict[int, Socket] = {}
         """The sockets for requests, by port of the scheduler."""
         self.answers: list[Socket] = []
@@ -210,7 +211,7 @@ class Relay:
                 self._end(client)
                 raise
         self._by_peer.pop(client.peer, None)
-        self._by_peer[peer], client.peer = client, peer
+        self._by_peer[peer], client.peer, client.gone_at = client, peer, None
         client.session.take(hello)
         self._resume(client)
         at = " ".join(self._address(socket) for socket in client.answers)
@@ -286,9 +287,8 @@ class Relay:
 
     def _send(self, client: _Client, message: bytes) -> None:
         """Send a message. Without a connection, it is sent again when there is one."""
-        if client.peer and not self._send_to(client.peer, message):
-            del self._by_peer[client.peer]
-            client.peer, client.gone_at = b"", time.monotonic()
+        if client.gone_at is None and not self._send_to(client.peer, message):
+            client.gone_at = time.monotonic()
 
     def _send_to(self, peer: bytes, *parts: bytes) -> bool:
         """Send parts to a connection. Return False if it was closed."""
@@ -309,7 +309,7 @@ class Relay:
     def _sweep(self, now: float) -> None:
         for client in list(self._clients.values()):
             self._send(client, client.session.unnumbered())
-            if client.peer or now < client.gone_at + GONE_S:
+            if client.gone_at is None or now < client.gone_at + GONE_S:
                 continue
             if ports.CONNECT in client.requests:
                 self._close(client.requests.pop(ports.CONNECT))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 import zmq
@@ -133,6 +134,21 @@ def test_a_restarted_relay_receives_results_at_the_same_address(
 def test_a_session_ends_with_its_client(client: Connection, relay: Relay) -> None:
     eventually(lambda: len(relay) == 1, "the session")
     client.close()
+    eventually(lambda: len(relay) == 0, "its end")
+
+
+def test_a_goodbye_counts_although_a_message_to_its_client_has_failed(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send_to = relay._send_to
+
+    def send_too_late(peer: bytes, *parts: bytes) -> bool:
+        eventually(lambda: not send_to(peer, *parts), "the relay sees the end of the connection")
+        return send_to(peer, *parts)
+
+    monkeypatch.setattr(relay, "_send_to", send_too_late)
+    with closing(Connection(CONFIG.host, "", None, ports.RELAY)):
+        eventually(lambda: len(relay) == 1, "the session")
     eventually(lambda: len(relay) == 0, "its end")
 
 
