@@ -10,11 +10,12 @@ from typing import Final
 import zmq
 
 from ray_sched.wire import ports
+from tests.waiting import WAIT_S
 
 MAX_UNANSWERED: Final = 4000
 FIRST: Final = 2000
 """How many messages are sent before the block begins."""
-WAIT_MS: Final = 30_000
+WAIT_MS: Final = int(WAIT_S * 1000)
 
 
 @contextmanager

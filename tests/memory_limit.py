@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import WAIT_S
+
 MOUNT = Path("/sys/fs/cgroup")
 
 
@@ -29,7 +31,7 @@ def memory_limit(size: int) -> Iterator[list[str]]:
     try:
         yield ["sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh"]
     finally:
-        deadline = time.monotonic() + 30.0
+        deadline = time.monotonic() + WAIT_S
         while pids := (group / "cgroup.procs").read_text().split():
             for pid in map(int, pids):
                 if pid:  # else it is in another process namespace

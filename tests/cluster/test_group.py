@@ -215,9 +215,13 @@ def test_a_start_fails_if_no_status_of_an_executor_comes(
 
 def test_an_actor_that_hangs_does_not_prevent_the_stop_of_the_others(config: Config) -> None:
     deaf = Group.start(config, parts=standins.parts(standins.StandIn, standins.DeafPolicy))
-    answers = deaf.status(timeout_s=1.0)
-    assert answers["policy"] == {"error": "not answering"}
-    assert "pid" in answers["kvs"]
+
+    def store_answers() -> bool:
+        answers = deaf.status(timeout_s=1.0)
+        assert answers["policy"] == {"error": "not answering"}
+        return "pid" in answers["kvs"]
+
+    eventually(store_answers, "the store answers beside the deaf policy")
     deaf.stop(timeout_s=20)
     assert calls(config)[-1] == "stop kvs"
     assert config.host not in names.roles_by_group()

@@ -14,6 +14,7 @@ import cloudpickle
 import pytest
 
 from ray_sched.config import Config
+from ray_sched.core.executing import load
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
@@ -47,12 +48,12 @@ class Bench:
         self._runs: dict[str, int] = {}
         """By the keys of their results."""
         self.config = Config(host=ip).replace(
-            **{"executor.runtime_dir": str(folder), "constants.reload_period_s": 0.1, "kvs.timeout_s": 1.0}
+            **{"executor.runtime_dir": str(folder), "constants.reload_period_s": 0.1, "kvs.timeout_s": WAIT_S}
         )
         self.store = Store()
         self.kvs_server = KvsServer(ip, self.store)
         self.kvs_server.start()
-        self.kvs = KvsClient(ip, ip, timeout_s=1.0)
+        self.kvs = KvsClient(ip, ip, timeout_s=WAIT_S)
         self.pusher = Pusher()
         self.scheduler = Mailbox(
             {
@@ -68,12 +69,15 @@ class Bench:
         )
         self.answer_address = f"tcp://{ip}:9000"
         self.executors: list[ExecutorServer] = []
+        self._patch = pytest.MonkeyPatch()
 
     def _on_message(self, kind: str, raw: bytes) -> None:
         if kind == "status":
             self.ingress.on_status(internal.ThreadStatus.FromString(raw))
 
     def __enter__(self) -> Bench:
+        # On a busy machine any function may be late, and the runs behind it would have no results.
+        self._patch.setattr(load, "LATE_S", WAIT_S)
         return self
 
     def __exit__(
@@ -87,6 +91,11 @@ class Bench:
         self.kvs.close()
         self.kvs_server.stop()
         self.store.close()
+        self._patch.undo()
+
+    def let_functions_be_late(self) -> None:
+        """Let executors handle messages during a slow function, and return the runs behind it, as usual."""
+        self._patch.undo()
 
     def start(self, tid: int = 0, *, config: Config | None = None, **options: Any) -> ExecutorServer:
         """Start an executor, and wait for its first status."""

@@ -29,7 +29,9 @@ from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
 import pickle, sys, threading
+from ray_sched.core.executing import load
 from ray_sched.executor.executor_server import ExecutorServer
+load.LATE_S = float('inf')  # as on a `Bench`
 config, owns_process = pickle.load(sys.stdin.buffer)
 ExecutorServer(config, 0, owns_process=owns_process).start()
 threading.Event().wait()
@@ -173,10 +175,12 @@ def test_an_unfinished_branch_does_not_overwrite_the_result(bench: Bench) -> Non
 
 
 @both_ways
-def test_a_stop_frees_the_ports_while_a_function_runs(bench: Bench) -> None:
+def test_a_stop_frees_the_ports_while_a_function_runs(bench: Bench, tmp_path: Path) -> None:
+    go = tmp_path / "go"
+
     def wait(library):  # type: ignore[no-untyped-def]
         library.put("started", True)
-        time.sleep(1.0)
+        eventually(go.exists)
 
     bench.register("wait", wait)
     first = bench.start()
@@ -185,6 +189,7 @@ def test_a_stop_frees_the_ports_while_a_function_runs(bench: Bench) -> None:
     first.stop(timeout_s=0.1)
     bench.start()
     assert failure(bench.result(key)) == ENDED
+    go.touch()
 
 
 # pytest's hook for threads counts SystemExit, which Python's passes over, as an error.

@@ -439,6 +439,7 @@ def test_a_function_runs_if_its_trigger_arrived_during_another_run(bench: Bench,
     go = tmp_path / "go"
     bench.register("incr", incr)
     bench.register("hold", lambda library: eventually(go.exists))
+    bench.let_functions_be_late()
     executor = bench.start()
     bench.schedule(schedule_of(chain("incr"), "incr", "late", bench.ip, {"incr": 0}, (1,)), 0)
     bench.call("hold")
@@ -458,6 +459,7 @@ def test_all_functions_run_in_one_thread(bench: Bench, tmp_path: Path) -> None:
 
     bench.register("hold", hold)
     bench.register("short", lambda library: threading.get_ident())
+    bench.let_functions_be_late()
     executor = bench.start()
     thread = bench.result(bench.call("short"))
     held = bench.call("hold")

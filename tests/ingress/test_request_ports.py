@@ -11,8 +11,9 @@ import zmq
 
 from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Limit, Peer, request_handler
 from ray_sched.wire.codec import Reply
+from tests.waiting import WAIT_S
 
-WAIT_MS = 30_000
+WAIT_MS = int(WAIT_S * 1000)
 LIMIT = Limit(1000, "max_message_bytes")
 Socket = zmq.Socket[bytes]
 

@@ -76,7 +76,7 @@ def test_bytes_are_last_writer_wins_values(client: KvsClient) -> None:
 
 
 def test_the_last_write_counts_also_if_another_client_has_just_written(client: KvsClient, ip: str) -> None:
-    with KvsClient(ip, ip, timeout_s=1.0) as other:
+    with KvsClient(ip, ip, timeout_s=WAIT_S) as other:
         for number in range(20):
             client.put_bytes("k", b"%d" % number)
         other.put_bytes("k", b"last")

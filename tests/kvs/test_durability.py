@@ -11,6 +11,7 @@ from pathlib import Path
 from ray_sched.errors import KvsError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice
+from tests.waiting import WAIT_S
 
 SERVER = """
 import sys
@@ -55,10 +56,10 @@ def test_acknowledged_writes_survive_sigkill(ip: str, tmp_path: Path, stack: Exi
             for _ in range(200 + 37 * life):
                 assert written.acquire(timeout=60)
             server.kill()
-            server.wait(30)
+            server.wait(WAIT_S)
             client.close()
             for writer in writers:
-                writer.join(30)
+                writer.join(WAIT_S)
 
     start(ip, tmp_path / "store.db", stack)
     with KvsClient(ip, ip, timeout_s=10.0) as client:

@@ -15,7 +15,7 @@ import ray_sched
 from ray_sched.errors import ExecutionError
 from tests.commands import run
 from tests.programs.conftest import HOST
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -143,7 +143,7 @@ def test_a_result_is_freed_without_a_collection_of_cycles(client, gate, tmp_path
     try:
         keyed = client.function(np.sum).options(key=str(tmp_path))(gate(np.ones(100_000)))
         assert asyncio.run(awaited()) == keyed.result() == 100_000
-        eventually(lambda: not results_here(), "both are freed", 20)
+        eventually(lambda: not results_here(), "both are freed")
     finally:
         gc.enable()
 
@@ -155,7 +155,7 @@ def test_callbacks_and_event_loops_read_large_results(client, gate):
     future, seen = gate(np.ones(100_000)), concurrent.futures.Future()
     future.add_done_callback(lambda done: seen.set_result(done.result().sum()))
     gate.open()
-    assert seen.result(30) == asyncio.run(awaited()).sum() == 100_000
+    assert seen.result(WAIT_S) == asyncio.run(awaited()).sum() == 100_000
 
 
 def test_a_result_can_be_read_after_close(group):

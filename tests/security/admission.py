@@ -15,10 +15,10 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.curve import Keys
+from tests.waiting import WAIT_S
 
 CLIENT, EXECUTOR, GROUP, UNKNOWN = "client", "executor", "group", "unknown"
 """The owners of keys."""
-WAIT_S: Final = 30.0
 
 SIGNATURE: Final = b"\xff" + bytes(7) + b"\x01\x7f"
 KEYLESS: Final = {

@@ -36,7 +36,7 @@ def send(keys: Keys, port: int, *messages: bytes) -> None:
     asks = port in ports.REQUEST_PORTS
     with zmq.Context() as context, closing(context.socket(zmq.REQ if asks else zmq.PUSH)) as socket:
         socket.linger = 5000
-        socket.rcvtimeo = 30_000
+        socket.rcvtimeo = int(WAIT_S * 1000)
         keys.connect(socket, port)
         socket.connect(ports.tcp(HOST, port))
         for message in messages:

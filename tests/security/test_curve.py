@@ -173,5 +173,5 @@ def test_addresses_for_answers_need_a_key(keys_folder: Path) -> None:
         with pytest.raises(ray_sched.BadMessageError):
             without_keys.send(alice.address_with_key(address), b"x")
         assert sender.send(alice.address_with_key(address), b"sealed")
-        inbox.rcvtimeo = 30_000
+        inbox.rcvtimeo = int(WAIT_S * 1000)
         assert inbox.recv() == b"sealed"

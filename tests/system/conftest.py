@@ -15,6 +15,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
 from tests.local_cluster import local_cluster
+from tests.waiting import WAIT_S
 from tests.without_extras import extras_hidden
 
 CONFIG = Config(host="127.0.8.100", start_timeout_s=240.0).replace(
@@ -46,7 +47,7 @@ def group(request: pytest.FixtureRequest) -> Iterator[Group]:
     request.getfixturevalue("cluster")
     started = Group.start(CONFIG)
     yield started
-    started.stop(30.0)
+    started.stop(WAIT_S)
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.errors import BadMessageError
 from tests.system.conftest import CONFIG, HOST
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -220,15 +220,15 @@ def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
         gate.unlink()
         os.kill(gated().result()[1], signal.SIGKILL)
         eventually(lambda: len([*tmp_path.glob("1 *")]) == 3, "a third process loads", 120)
-        assert len({gated().result(30) for _ in range(10)}) == 1
+        assert len({gated().result(WAIT_S) for _ in range(10)}) == 1
         gate.touch()
         eventually(lambda: len(pins(group, "gated")) == 2, "both replicas are ready again")
         gate.unlink()
         register(2)
         eventually(lambda: [*tmp_path.glob("2 *")], "the new code loads")
-        assert {gated().result(30)[0] for _ in range(10)} == {1}
+        assert {gated().result(WAIT_S)[0] for _ in range(10)} == {1}
         gate.touch()
-        eventually(lambda: gated().result(30)[0] == 2, "the new code takes over")
+        eventually(lambda: gated().result(WAIT_S)[0] == 2, "the new code takes over")
     finally:
         gate.touch()
         client.function(abs, name="gated")

@@ -14,18 +14,16 @@ import pytest
 import ray_sched
 from ray_sched.client.client import Client
 from tests.system.conftest import CONFIG
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient
 
 pytestmark = pytest.mark.cluster
-
-WAIT_S = 60.0
 
 
 def meet(library: object, folder: str, number: int, expected: int) -> int:
     """Wait until `expected` calls run at the same time, and return the process."""
     Path(folder, str(number)).touch()
-    until = time.monotonic() + 30
+    until = time.monotonic() + WAIT_S
     while len(os.listdir(folder)) < expected:
         if time.monotonic() > until:
             raise TimeoutError(f"only {len(os.listdir(folder))} calls run side by side")

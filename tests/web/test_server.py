@@ -52,6 +52,7 @@ def connection(calls: Any) -> Iterator[tuple[socket.socket, BinaryIO]]:
     """Connect to a new server. At the end, the server has stopped and has handled all requests."""
     view: Any = None
     running = create_server(create_app(CONFIG, view, calls))
+    running.config.timeout_graceful_shutdown = int(WAIT_S)  # uvicorn logs an error when it is over
     with listening(HOST, 0) as listener:
         address = listener.getsockname()
         thread = threading.Thread(target=running.run, args=([listener],))

@@ -30,6 +30,7 @@ def journals(bench: Bench) -> list[Path]:
 def test_runs_behind_a_long_function_are_returned_and_those_before_it_are_reported(
     bench: Bench, go: Path
 ) -> None:
+    bench.let_functions_be_late()
     executor, ingress = bench.start(), bench.ingress
     before, held, behind = (ingress.run(name) for name in ("one", "hold", "one"))
     assert ingress.result(before) == 1

@@ -96,6 +96,7 @@ def test_a_function_that_waits_lets_deeper_runs_in_and_returns_the_others(
 
     bench.register("wait", wait)
     bench.register("deep", lambda library: done.touch())
+    bench.let_functions_be_late()
     bench.start()
     ingress = bench.ingress
     waiting = ingress.run("wait")

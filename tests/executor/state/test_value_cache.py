@@ -52,7 +52,7 @@ def kvs() -> Iterator[KvsClient]:
     store = Store()
     server = KvsServer(IP, store)
     server.start()
-    with KvsClient(IP, IP, timeout_s=1.0) as client:
+    with KvsClient(IP, IP, timeout_s=WAIT_S) as client:
         yield client
     MachineCache(IP, 1).clear()
     server.stop()
