@@ -344,5 +344,5 @@ def with_progress(results: Iterator[T], iterables: Iterable[Iterable[Any]]) -> I
 
     lengths = [operator.length_hint(each, -1) for each in iterables]
     length = None if -1 in lengths else min(lengths)
-    with click.progressbar(results, length=length, label="calls", show_pos=True) as bar:
+    with click.progressbar(results, length=length, label="calls", show_pos=True, file=sys.stderr) as bar:
         yield from bar

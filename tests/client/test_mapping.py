@@ -169,3 +169,8 @@ def test_a_result_that_was_yielded_is_not_kept() -> None:
         result = weakref.ref(next(results))
         gc.collect(0)
         assert result() is None
+
+
+def test_the_bar_does_not_mix_with_the_output_of_the_program(capsys: pytest.CaptureFixture[str]) -> None:
+    assert [*mapping.with_progress(iter("ab"), ["ab"])] == ["a", "b"]
+    assert capsys.readouterr() == ("", "calls\n")

@@ -458,7 +458,7 @@ def test_a_lost_result_is_made_again(client, tmp_path):
 def test_progress_is_shown_as_for_a_map(client, monkeypatch):
     terminal = io.StringIO()
     terminal.isatty = lambda: True
-    monkeypatch.setattr("sys.stdout", terminal)
+    monkeypatch.setattr("sys.stderr", terminal)
     assert client({"a": 1, "b": (abs, "a"), "c": "b", "d": (abs, "c")}, "d", progress=True) == 1
     assert re.search(r"tasks +\[#+\] +4/4", terminal.getvalue())
 

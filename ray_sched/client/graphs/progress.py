@@ -6,6 +6,7 @@ Dask's other callbacks are not called. A cache needs each result, and a profiler
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
@@ -48,7 +49,9 @@ class GraphProgress:
             if has_own_bar:
                 import click
 
-                bar = click.progressbar(length=len(self._graph), label="tasks", show_pos=True)
+                bar = click.progressbar(
+                    length=len(self._graph), label="tasks", show_pos=True, file=sys.stderr
+                )
                 self._bar = at_end.enter_context(bar)
             for callback in _active_bars():
                 at_end.enter_context(self._calling(callback))
