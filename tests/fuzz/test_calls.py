@@ -236,6 +236,7 @@ ACTIONS: Final = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300 + SEEDS)
 def test_no_message_about_calls_costs_more_than_itself(caplog: pytest.LogCaptureFixture) -> None:
     for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
