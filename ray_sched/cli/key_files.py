@@ -38,7 +38,7 @@ def new(name: str, folder: Path) -> Path:
         for pair in (GROUP, EXECUTOR):
             shutil.copy(folder / f"{pair}.key", client)
     except OSError as error:
-        raise ConfigError(f"{folder}: cannot create keys there: {error.strerror or error}") from None
+        raise ConfigError(f"{folder}: cannot create access keys there: {error.strerror or error}") from None
     finally:
         os.umask(before)
     return client

@@ -289,7 +289,7 @@ def why(name: str, host: str | None, address: str | None, as_json: bool) -> None
     click.echo(json.dumps(report) if as_json else trace_report.as_text(report))
     if not report["events"] and not report["now"]:
         _fail(
-            f"{name!r} is not known; ask for the id of a call, the key of its result, the name of a DAG or a "
+            f"{name!r} is not known; ask for the id of a call, its result key, the name of a DAG or a "
             "function, or an executor as IP:THREAD"
         )
 

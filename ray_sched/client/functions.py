@@ -133,7 +133,9 @@ def header_for_schedule(
 ) -> pb.CallHeader:
     """Return the header of a schedule's jobs. Raises BadMessageError."""
     if options.key is not None or options.is_delayed:
-        raise BadMessageError(f"{title(name)!r}: the jobs of a schedule take neither key, delay_s nor at")
+        raise BadMessageError(
+            f"{title(name)!r}: the jobs of a schedule take neither `key`, `delay_s` nor `at`"
+        )
     if needs.futures:
         raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
     return with_handler(client, options.of_job).header(name)

@@ -324,7 +324,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             BadMessageError: The call has no key.
         """
         if self.key is None:
-            raise BadMessageError(f"{self!r} has no key: name one in the call, or pass the future itself")
+            raise BadMessageError(
+                f"{self!r} has no result key: name one in the call, or pass the future itself"
+            )
         return CloudburstReference(self.key)
 
     def raw(self, timeout: float | None = None) -> bytes:

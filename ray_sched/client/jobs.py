@@ -249,8 +249,8 @@ class Jobs(StoredValues):
         reply = self._job_requests().cancel([check_name("a call", name)], is_forced=True)
         if reply.response_id == message_types.NONE_OPEN:
             raise RefusedError(
-                f"no call that waits or runs has the id, key or program {name!r}: for the jobs of a "
-                "function, use --function NAME"
+                f"no call that waits or runs has the id, idempotency key or program {name!r}: for the jobs "
+                "of a function, use --function NAME"
             )
         return reply.success
 

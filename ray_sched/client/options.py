@@ -211,7 +211,7 @@ class Options:
                 raise BadMessageError(f"{name} = {value!r} is not allowed: {option.values.advice}")
             object.__setattr__(self, name, option.values.normal(value))
         if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
-            raise too_long("the key", self.key, MAX_CALL_KEY_BYTES)
+            raise too_long("the idempotency key", self.key, MAX_CALL_KEY_BYTES)
         if self.at is not None and self.delay_s is not None:
             raise BadMessageError("give delay_s or at, not both")
         if self.is_delayed:

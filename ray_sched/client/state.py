@@ -289,5 +289,5 @@ _KINDS: Final[dict[type[Lattice], str]] = {SingleCausal: "counter", SetLattice: 
 def _of_type(key: str, lattice: Lattice | None, kind: Any, what: str) -> Any:
     if lattice is not None and not isinstance(lattice, kind):
         held = _KINDS.get(type(lattice)) or type_name(lattice.type)
-        raise LatticeMismatchError(f"the key {key!r} holds a {held}, not a {what}: use another key")
+        raise LatticeMismatchError(f"the store key {key!r} holds a {held}, not a {what}: use another key")
     return lattice

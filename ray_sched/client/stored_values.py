@@ -71,7 +71,7 @@ class StoredValues(Session):
             BadMessageError: The value cannot be read here.
             KvsError: The store refused the request.
         """
-        lattice = self._kvs.get(check_name("a key", key))
+        lattice = self._kvs.get(check_name("a store key", key))
         if lattice is not None and not is_fallback_error(lattice):
             return object_in(lattice)
         try:
@@ -88,8 +88,8 @@ class StoredValues(Session):
             LatticeMismatchError: The key holds a counter or a set.
             KvsError: The store refused the request.
         """
-        check_name("a key", key)
-        self._kvs.put_bytes(key, _pickled(value, f"the value for key {key!r}"))
+        check_name("a store key", key)
+        self._kvs.put_bytes(key, _pickled(value, f"the value for the store key {key!r}"))
 
     def delete(self, key: str) -> None:
         """Delete a value, counter, set or dictionary. An original Anna deletes only values from `put`.
@@ -99,7 +99,7 @@ class StoredValues(Session):
         Raises:
             KvsError: The store refused the request.
         """
-        if not self.state.delete(check_name("a key", key)) and self.kvs.existing([FUNCTIONS + key]):
+        if not self.state.delete(check_name("a store key", key)) and self.kvs.existing([FUNCTIONS + key]):
             warnings.warn(f"{key!r} is a function, which stays: use client.remove({key!r})", stacklevel=2)
 
     def counter(self, key: str) -> Counter:

@@ -253,7 +253,7 @@ class HandleMethods:
 
     async def get(self, key: str) -> RemoteValue:
         """Return a stored value. Raises KeyMissingError, BadMessageError, KvsError or TimedOutError."""
-        lattice = await self._threads.run("others", self._client.kvs.get, check_name("a key", key))
+        lattice = await self._threads.run("others", self._client.kvs.get, check_name("a store key", key))
         if lattice is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
         return RemoteValue(payload_of(lattice))

@@ -390,7 +390,7 @@ class CallRequests:
             if header.is_step or (header.is_continued and not header.is_dag):
                 raise BadMessageError("a call of a function has neither a step nor a continuation")
             if header.is_of_map and header.is_kept:
-                raise BadMessageError("a job, or a call with a key, has no chunk_size")
+                raise BadMessageError("a job, or a call with an idempotency key, has no chunk_size")
             if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
                 check_texts(fields, self._max_name_bytes)
             check_options(fields.options)

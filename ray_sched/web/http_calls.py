@@ -183,7 +183,9 @@ def _check(value: cb.Value, what: str) -> None:
         raise problem_in(value, refused, what)
     if value.type not in (cb.JSON, cb.BYTES):
         raise ProblemError(
-            502, f"{what} has no JSON result: an original executor ran it, or a Python call had its key"
+            502,
+            f"{what} has no JSON result: an original executor ran it, "
+            "or a Python call had its idempotency key",
         )
 
 

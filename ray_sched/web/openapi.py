@@ -86,7 +86,8 @@ _OPTIONS: Final = (
     {
         "name": "Idempotency-Key",
         "in": "header",
-        "description": "Requests with the same key and arguments share one result, by default for an hour",
+        "description": "Requests with the same idempotency key and arguments share one result, "
+        "by default for an hour",
         "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY},
     },
 )

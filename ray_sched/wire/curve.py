@@ -175,7 +175,9 @@ class _Admitted:
         """Called by pyzmq for each new connection."""
         admitted = key in self._fixed or key in self._read_clients()
         if not admitted:
-            log.warning("a connection was refused: its key %s is not admitted to %s", key.decode(), domain)
+            log.warning(
+                "a connection was refused: its access key %s is not admitted to %s", key.decode(), domain
+            )
         return admitted
 
     def _read_clients(self) -> Collection[bytes]:
@@ -186,7 +188,7 @@ class _Admitted:
                     self._clients = zmq.auth.load_certificates(self._folder)
                     self._read_at = changed_at
             except (OSError, ValueError) as error:
-                log.warning("the clients' keys could not be read again: %s", error)
+                log.warning("the clients' access keys could not be read again: %s", error)
         return self._clients
 
 
@@ -197,7 +199,9 @@ def _read_certificate(file: Path, *, secret: bool = False) -> tuple[bytes, bytes
             raise ConfigError(f"{file} can be read by others: chmod 600 {file}")
         public, own = zmq.auth.load_certificate(file)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{file} holds no key: {error}; make keys with: ray-sched keys new NAME") from None
+        raise ConfigError(
+            f"{file} holds no access key: {error}; make keys with: ray-sched keys new NAME"
+        ) from None
     if secret and own is None:
-        raise ConfigError(f"{file} holds no secret key; make keys with: ray-sched keys new NAME")
+        raise ConfigError(f"{file} holds no secret access key; make one with: ray-sched keys new NAME")
     return public, own or b""

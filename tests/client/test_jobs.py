@@ -177,7 +177,7 @@ def test_what_a_job_may_need_is_named_once_and_stays(ingress: FakeIngress, mail:
 
 def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail: Any) -> None:
     client = ingress.client
-    with pytest.raises(BadMessageError, match="neither key, delay_s nor at"):
+    with pytest.raises(BadMessageError, match="neither `key`, `delay_s` nor `at`"):
         client.schedule("a", mail.options(key="k"), "* * * * *")
     with pytest.raises(BadMessageError, match="no future"):
         client.schedule("a", mail, "* * * * *", args=(mail(1),))

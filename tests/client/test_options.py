@@ -62,7 +62,7 @@ def test_stored_options_without_the_newer_fields_work() -> None:
 
 
 def test_a_long_key_is_refused_before_it_is_sent() -> None:
-    with pytest.raises(BadMessageError, match="the key has 5000000 bytes: the limit is 65536"):
+    with pytest.raises(BadMessageError, match="the idempotency key has 5000000 bytes: the limit is 65536"):
         Options(key="k" * 5_000_000)
 
 

@@ -245,7 +245,7 @@ def test_a_reference_to_a_failed_call_fails_with_its_error(bench: Bench) -> None
     bench.start()
     bench.kvs.put_bytes("failed", dumps(error_value("division by zero", cb.EXECUTION_ERROR)))
     words, code = failure(bench.result(bench.call("length", CloudburstReference("failed", True))))
-    assert words == "ERROR: the argument at key 'failed' failed: division by zero"
+    assert words == "ERROR: the argument at the store key 'failed' failed: division by zero"
     assert code == cb.EXECUTION_ERROR
 
 

@@ -75,7 +75,7 @@ def test_put_of_our_functions_takes_both_names_and_returns_true(bench: Bench) ->
     bench.start()
     assert bench.result(bench.call("put")) == [True, True]
     assert [bench.result("a"), bench.result("b")] == [1, 2]
-    assert "put takes one key and a value" in failure(bench.result(bench.call("wrong")))[0]
+    assert "put takes one store key and a value" in failure(bench.result(bench.call("wrong")))[0]
 
 
 @both_ways

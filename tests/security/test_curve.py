@@ -48,7 +48,7 @@ def test_everything_works_with_a_key_over_one_port(actors: dict[str, Any], keys_
         assert client.submit(pow, 2, 10).result(WAIT_S) == 1024
         client.put("one port", [1])
         assert client.get("one port") == [1]
-    with pytest.raises(NotRunningError, match="requires keys, connect with keys=FOLDER"):
+    with pytest.raises(NotRunningError, match="requires access keys, connect with keys=FOLDER"):
         ray_sched.connect(f"{HOST}:{RELAY}", timeout_s=1.0)
 
 
@@ -82,7 +82,7 @@ def test_each_port_admits_only_the_keys_that_the_documentation_names(
     mallory = key_files.new("mallory", tmp_path)
     for name in ("group.key", "executor.key"):
         (mallory / name).write_bytes((keys_folder / name).read_bytes())
-    with pytest.raises(NotRunningError, match="requires keys, connect with keys=FOLDER"):
+    with pytest.raises(NotRunningError, match="requires access keys, connect with keys=FOLDER"):
         ray_sched.connect(HOST, timeout_s=1.0)
     with pytest.raises(NotRunningError, match=r"is this client.s key, .* among those that it admits"):
         ray_sched.connect(HOST, timeout_s=1.0, keys=mallory)

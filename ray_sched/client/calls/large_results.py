@@ -261,5 +261,5 @@ def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
         return reply
     stored = kvs.get_bytes(key or ONCE + id)
     if stored is None and key:
-        raise KvsError(f"the result was stored at key {key!r}, which is no longer there")
+        raise KvsError(f"the result was stored at the store key {key!r}, which is no longer there")
     return stored or reply

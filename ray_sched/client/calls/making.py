@@ -286,7 +286,7 @@ class CallMaker:
         self._peer.require(Feature.STREAMS, what)
         if call.options.key is not None or call.options.detached:
             raise BadMessageError(
-                f"{what}: a call with key or detached has no stream; call it for a list of all items"
+                f"{what}: a call with `key` or `detached` has no stream; call it for a list of all items"
             )
         call.items = items
         call.change_header(stream=True)

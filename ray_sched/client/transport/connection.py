@@ -475,11 +475,11 @@ class Connection:
                     return
                 del port.unsent[number]
         if self._keys is None:
-            hint = "If it requires keys, connect with keys=FOLDER"
+            hint = "If it requires access keys, connect with keys=FOLDER"
         else:  # a scheduler does not answer clients that it does not admit
             public_key = self._keys.public.decode()
             hint = (
-                "Does it use keys (security.curve), is its key still the same, and is this client's key, "
+                "Does it use access keys (security.curve), is its own still the same, and is this client's, "
                 f"{public_key}, among those that it admits?"
             )
         request.on_reply(

@@ -140,7 +140,7 @@ def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, 
     if content is None:
         return {}
     if not isinstance(content, dict):
-        raise ConfigError(f"{file}: must hold keys and values, not a {type(content).__name__}")
+        raise ConfigError(f"{file}: must hold settings and their values, not a {type(content).__name__}")
     sections = {name.partition(".")[0] for name in {*known, *_REMOVED} if "." in name}
     given: _Given = {}
     for key, value in _flat(content, sections):
@@ -372,7 +372,9 @@ def _check_together(config: Config, given: _Given) -> None:
         allowed = f"0, or at least executor.count and executor.min_count, {max(hosted, executor.min_count)}"
         refuse("executor.max_count", executor.max_count, allowed)
     if config.security.curve and kvs.host != "embedded":
-        refuse("security.curve", config.security.curve, "empty with an Anna, which does not support keys")
+        refuse(
+            "security.curve", config.security.curve, "empty with an Anna, which does not support access keys"
+        )
     if kvs.path and kvs.host != "embedded":
         refuse("kvs.path", kvs.path, f"empty unless kvs.host is embedded (it is {kvs.host})")
 

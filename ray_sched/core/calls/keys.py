@@ -54,7 +54,7 @@ class CallKeys:
         """
         call = self.holder_of_key(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
-            raise QueueFullError(f"{MAX_REMEMBERED} keys of calls are remembered: try again later")
+            raise QueueFullError(f"{MAX_REMEMBERED} idempotency keys are remembered: try again later")
         if call is not None:
             _compare(call, header)
         return call
@@ -138,7 +138,8 @@ def _is_freed_by_start(call: Call) -> bool:
 
 def other_arguments(header: Header) -> BadMessageError:
     return BadMessageError(
-        f"a call of {header.name!r} with the key {header.key!r} had other arguments: use another key"
+        f"a call of {header.name!r} with the idempotency key {header.key!r} had other arguments: "
+        "use another key"
     )
 
 
@@ -171,8 +172,8 @@ def _compare(holder: Call, new: Header) -> None:
     if needed is not None and new.fields.hashes and new.fields.first_hashes[:] == needed.hashes[:]:
         return
     raise advised(
-        f"a call of {new.name!r} with the key {new.key!r} had futures as other arguments than this one, "
-        "so they cannot be compared: use another key",
+        f"a call of {new.name!r} with the idempotency key {new.key!r} had futures as other arguments "
+        "than this one, so they cannot be compared: use another key",
         pb.Advice(holder=needed, needs_values=needed is None).SerializeToString(),
     )
 

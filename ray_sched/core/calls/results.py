@@ -229,7 +229,7 @@ class Results:
     def _answer_from_store(self, call: Call, key: str, error: str, now: float) -> None:
         """Answer a caller that may read its result from the store. A refused write may fail the call."""
         if error and not _fits_in_row(call):
-            lost = Result(failure(f"its result cannot be stored at the key {key!r}: {error}"))
+            lost = Result(failure(f"its result cannot be stored at the store key {key!r}: {error}"))
             self._table.transition([call], STORE, now, Ended(pb.Outcome.FAILED, error), results=[lost])
             self._blobs.remove(call)
         answer = call.answer if error or _is_sent_whole(call.result) else answer_forms.stored_at(key)

@@ -491,7 +491,7 @@ class Ledger:
             return f"it is {state}, and only a failed job can be run again"
         other = self._holder_of_key(rows[0], now)
         if other is not None and (other.has_succeeded or not other.has_ended):
-            return f"call {other.id} has its key now, and does its work"
+            return f"call {other.id} has its idempotency key now, and does its work"
         return ""
 
     def _holder_of_key(self, row: Row, now: float) -> Call | None:

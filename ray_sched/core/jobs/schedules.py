@@ -59,7 +59,9 @@ class Schedules:
         if not name or not header.name:
             raise BadMessageError("a schedule needs a name and a function")
         if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
-            raise BadMessageError("the jobs of a schedule can have no key, delay, stream or files")
+            raise BadMessageError(
+                "the jobs of a schedule can have no idempotency key, delay, stream or files"
+            )
         check_options(options)
         for limit in limits_in(options):
             self._ledger.owner.rules.limit_named(limit)

@@ -219,7 +219,7 @@ class Accepting:
             raise BadMessageError("the inputs of a call have to differ")
         # later calls with this idempotency key could not be compared
         if header.key and not header.fields.hashes:
-            raise BadMessageError("a call with inputs and a key needs CallHeader.hashes")
+            raise BadMessageError("a call with inputs and an idempotency key needs CallHeader.hashes")
         if header.is_continued and not header.fields.has_futures:
             raise BadMessageError("a call with inputs and a continuation needs CallHeader.has_futures")
         for name in inputs:

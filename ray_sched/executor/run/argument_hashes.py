@@ -32,4 +32,6 @@ def store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) 
     try:
         kvs.put_expiring(message.key, message.SerializeToString(), KEPT_S + int(header.options.key_ttl_s))
     except RaySchedError as error:
-        logger.warning("later calls with the key of %s cannot compare their inputs: %s", request.id, error)
+        logger.warning(
+            "later calls with the idempotency key of %s cannot compare their inputs: %s", request.id, error
+        )

@@ -279,7 +279,9 @@ class ArgumentReader:
 
 def _unless_error(key: str, value: Any) -> Any:
     if (error := as_error(value)) is not None:
-        raise ExecutionError(f"the argument at key {key!r} failed: {str(error) or type(error).__name__}")
+        raise ExecutionError(
+            f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"
+        )
     return value
 
 

@@ -56,7 +56,7 @@ class MissingKeys:
                 f"{self._timeout_s:g} s (executor.reference_timeout_s)"
             )
         if len(self._requests) >= MAX_WAITING:
-            raise NoResourcesError(f"{MAX_WAITING} calls wait for keys that their arguments refer to")
+            raise NoResourcesError(f"{MAX_WAITING} calls wait for store keys that their arguments refer to")
 
     def _is_over(self, request: RunRequest, now: float) -> bool:
         return bool(self._timeout_s and request.missed_at and now - request.missed_at >= self._timeout_s)

@@ -267,7 +267,7 @@ class Runner:
             return
         if not request.missed_at:
             request.missed_at = time.monotonic()
-            self._history.request(request, "{} waits for the key {}", keys[0])
+            self._history.request(request, "{} waits for the store key {}", keys[0])
         self._missing_keys.wait(request, keys)
 
 

@@ -83,8 +83,8 @@ class UserLibrary:
         LatticeMismatchError if the store key holds a counter or a set.
         """
         if value is _NOT_GIVEN or (key is _NOT_GIVEN) == (ref is _NOT_GIVEN):
-            raise TypeError("put takes one key and a value: put(key, value)")
-        return self._put(check_name("a key", ref if key is _NOT_GIVEN else key), value)
+            raise TypeError("put takes one store key and a value: put(key, value)")
+        return self._put(check_name("a store key", ref if key is _NOT_GIVEN else key), value)
 
     def _put(self, key: str, value: Any) -> Any:
         self._kvs.put_bytes(key, dumps(value))
@@ -215,4 +215,4 @@ class AnnaClient:
 
 
 def _keys_in(keys: str | list[str]) -> list[str]:
-    return [check_name("a key", key) for key in (keys if isinstance(keys, list) else [keys])]
+    return [check_name("a store key", key) for key in (keys if isinstance(keys, list) else [keys])]

@@ -139,6 +139,6 @@ def test_a_key_outlives_the_ingress(group: Group, stage: str, from_snapshot: boo
 def test_the_number_of_keys_is_limited(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "MAX_REMEMBERED", 1)
     group.call(key="k")
-    with pytest.raises(QueueFullError, match="keys of calls are remembered"):
+    with pytest.raises(QueueFullError, match="idempotency keys are remembered"):
         group.call(key="other")
     assert group.call(key="k") == []

@@ -39,7 +39,7 @@ def test_a_large_stored_result_is_not_sent_too(group: Group) -> None:
 def test_the_caller_gets_an_error_if_the_store_refuses_its_result(group: Group) -> None:
     group.finish(*group.call(id="1", result_key="out"), 5)
     group.store("the key has another type")
-    assert "cannot be stored at the key 'out': the key has another type" in group.error("1")
+    assert "cannot be stored at the store key 'out': the key has another type" in group.error("1")
 
 
 def test_a_result_without_any_address_is_stored_at_its_id_for_a_limited_time(group: Group) -> None:

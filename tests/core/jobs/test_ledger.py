@@ -534,7 +534,7 @@ def test_a_failed_job_does_not_run_again_beside_the_call_that_has_its_key(head: 
     if has_ended:
         head.finish()
         head.down_and_up()
-    assert head.retry("a").refused == {"a": "call b has its key now, and does its work"}
+    assert head.retry("a").refused == {"a": "call b has its idempotency key now, and does its work"}
 
 
 def test_only_one_of_two_failed_jobs_with_one_key_runs_again(head: Head) -> None:
