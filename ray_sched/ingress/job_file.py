@@ -44,6 +44,7 @@ CREATE INDEX IF NOT EXISTS jobs_by_state ON jobs (state);
 CREATE INDEX IF NOT EXISTS jobs_by_key ON jobs (key) WHERE key_scope != '';
 CREATE INDEX IF NOT EXISTS jobs_by_time ON jobs (is_shelved, {_DUE}) WHERE state = 'waiting';
 CREATE INDEX IF NOT EXISTS jobs_by_expiry ON jobs (expires_at) WHERE expires_at > 0;
+CREATE INDEX IF NOT EXISTS open_jobs_by_schedule ON jobs (schedule) WHERE schedule != '' AND ended_at = 0;
 CREATE TABLE IF NOT EXISTS job_counts (state TEXT PRIMARY KEY, jobs INTEGER) WITHOUT ROWID;
 INSERT OR IGNORE INTO job_counts VALUES ('waiting', 0), ('failed', 0);
 CREATE TRIGGER IF NOT EXISTS job_added AFTER INSERT ON jobs WHEN new.is_job
@@ -217,6 +218,10 @@ class JobFile:
         # The ids of a program's calls begin with the program's id and "-", and "." is the next character.
         sql = "SELECT id FROM jobs WHERE id > ? AND id < ? AND +state = 'waiting' AND is_shelved ORDER BY id"
         return [id for (id,) in self._read(f"{sql} LIMIT ?", after or f"{program}-", f"{program}.", most)]
+
+    def open_job_of(self, schedule: str) -> str:
+        sql = "SELECT id FROM jobs WHERE schedule = ? AND schedule != '' AND ended_at = 0"
+        return next((id for (id,) in self._read(f"{sql} ORDER BY number DESC LIMIT 1", schedule)), "")
 
     def schedules(self) -> list[ScheduleRow]:
         return [*map(ScheduleRow._make, self._read("SELECT * FROM schedules"))]

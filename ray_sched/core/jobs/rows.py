@@ -118,6 +118,9 @@ class Rows(Protocol):
     def shelved_of(self, program: str, after: str, most: int) -> list[str]:
         """Return the first `most` ids of a program's shelved rows that follow the id `after`."""
 
+    def open_job_of(self, schedule: str) -> str:
+        """Return the id of a schedule's latest job that has not ended; "" if there is none."""
+
     def schedules(self) -> list[ScheduleRow]: ...
 
     def limits(self) -> dict[str, LimitSettings]: ...

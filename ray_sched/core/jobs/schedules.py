@@ -1,7 +1,8 @@
 """Schedules: each makes a job at the times of its cron expression.
 
 - After an outage, the latest missed time makes one job.
-- A time is skipped, and counted, while the job before it is open.
+- A time is skipped, and counted, while the job before it is open. That may be the job of a removed
+  schedule with the same name.
 - After a start or a step of the clock, the next time is computed again, unless one was missed. The clock may
   have been ahead, and the rules of the time zone may have changed.
 - A job's id follows from its schedule and its time, so neither a restart nor a clock that is set back
@@ -102,7 +103,8 @@ class Schedules:
         ledger, cron = self._ledger, Cron(row.cron, row.timezone)
         at = cron.latest(row.next_at, unix_s)
         id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
-        before = None if row.last_job == id else ledger.recall_id(row.last_job, now)
+        last_job = row.last_job or ledger.rows.open_job_of(row.name)
+        before = None if last_job == id else ledger.recall_id(last_job, now)
         if before is not None and (not before.has_ended or before.is_provisional):
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
         if ledger.recall_id(id, now) is None:

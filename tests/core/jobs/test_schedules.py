@@ -85,6 +85,21 @@ def test_a_time_is_skipped_while_the_job_before_it_is_open(head: Head) -> None:
     assert len(head.jobs()) == 2
 
 
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_a_schedule_that_is_removed_and_added_again_waits_for_its_open_job(head: Head, loses_power) -> None:
+    schedule(head, retries=1)
+    head.later(HOUR)
+    head.ask(head.handler.jobs.on_unschedule, pb.Unschedule(name="report"))
+    if loses_power:
+        head.lose_power()
+    schedule(head)
+    head.later(HOUR)
+    assert len(head.jobs()) == listed(head)[0].skipped == 1
+    head.finish()
+    head.later(HOUR)
+    assert len(head.jobs()) == 2
+
+
 def test_a_job_that_only_the_journal_has_is_not_made_again(head: Head) -> None:
     schedule(head)
     head.is_disk_full = True
