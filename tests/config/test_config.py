@@ -103,7 +103,7 @@ NOT_ALLOWED = {
     "{ip: 127.0.0.1, host: 127.0.0.2}": "host = '127.0.0.2' sets host a second time",
     "{executor: {count: 1}, executor.count: 2}": "executor.count = '2' sets executor.count a second time",
     "executor: {count: 1, count: 2}": "count is in line 1 and again in line 1",
-    "- 1": "must hold keys and values, not a list",
+    "- 1": "must hold settings and their values, not a list",
     "a: [": "cannot be read as a YAML file: line 1: ",
     "kvs:\n\tpath: a": "cannot be read as a YAML file: line 2: found character '\\t'",
 }

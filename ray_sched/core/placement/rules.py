@@ -249,6 +249,8 @@ class Rules:
     def _go_on(self, call: Call) -> None:
         if call.header.lock:
             self._due_locks[call.header.lock] = None
+            if call.header.limit:  # it queues for its limit now, so that no later call gets ahead of it
+                self._next_of(call.header.lock)
         elif call not in self._lingering:
             self._queue_for_limit(call, call.header.depth)
 
@@ -285,7 +287,7 @@ class Rules:
             for name in [*itertools.islice(self._due_locks, left)]:
                 del self._due_locks[name]
                 left -= 1
-                if (call := self._next_of(name, now)) is not None:
+                if (call := self._next_of(name)) is not None:
                     yield self._take(call)
             for limit in [*self._due_limits] if left else ():
                 del self._due_limits[limit]
@@ -296,8 +298,8 @@ class Rules:
                     self._due_limits[limit] = None
                     break
 
-    def _next_of(self, name: str, now: float) -> Call | None:
-        """Return a lock's next call, unless it has to wait for its limit, too."""
+    def _next_of(self, name: str) -> Call | None:
+        """Return a lock's next call. If that has a limit, queue it there instead."""
         lock = self.locks.get(name)
         if lock is None or lock.holder is not None or (call := lock.first) not in self.waiting:
             return None

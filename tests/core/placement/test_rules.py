@@ -44,6 +44,12 @@ def test_a_limit_holds_calls_that_delay_nobody_and_start_no_node():
     assert ids(group.end(first, pb.Outcome.FAILED)) == ["d"]
 
 
+def test_a_call_with_a_free_lock_gets_its_slot_before_a_later_call_of_the_same_turn():
+    group = limited(concurrency=1)
+    group.owner.submit(header(limit="api", lock="door"), ["first"], [b""], group.now, b"", ())
+    assert ids(group.call(id="second", limit="api")) == ["first"]
+
+
 def test_an_unknown_limit_is_refused_with_the_names_that_exist():
     with pytest.raises(NoSuchLimitError, match=r"'apj'.*These exist: 'api'"):
         limited(concurrency=1).call(limit="apj")
