@@ -102,7 +102,8 @@ class Batches:
         if not self._calls:
             return
         with self._lock:
-            calls = self._calls
+            # A call may be sent again for two reasons at once. A batch must not have its id twice.
+            calls = [*dict.fromkeys(self._calls)]
             try:
                 if calls:
                     self._submit(calls)

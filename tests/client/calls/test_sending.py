@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from ray_sched.errors import (
 from ray_sched.kvs.client import KvsClient
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps, error_value, failure, from_value
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import RESEND, STORED, WATCH
@@ -225,6 +227,20 @@ def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingre
     ingress.send_result(ingress.next_call(), dumps("done"))
     assert future.get(WAIT_S) == "done"
     eventually(lambda: client._connection._closed, "the client is closed")
+
+
+def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -> None:
+    connection, call = (
+        mock.Mock(),
+        mock.Mock(header=b"", sent_arguments=b"", inputs=[], sent_at=0, timeout_s=1),
+    )
+    call.future.id = "again"
+    waiting = batches.Batches(connection, mock.Mock(), is_for_server=True)
+    for _ in range(2):
+        waiting.add(call, in_flight=2)
+    waiting.send()
+    [request] = connection.send_request.call_args_list
+    assert [[*batch.ids] for batch in pb.Submit.FromString(request.args[1][0]).batches] == [["again"]]
 
 
 def test_a_program_slows_down_while_its_calls_are_not_accepted(
