@@ -420,7 +420,9 @@ class Simulation:
                 row = self._row_of(id)
                 if row and row.answer and row.state == SUCCEEDED and row.answer != NOT_IN_STORE:
                     check_answer(work, row.answer)
-                if key and not (row and row.answer):
+                # A job's small result expires with its row. The simulated store lets nothing expire.
+                has_expired = not row and work.options.detached and self.world.clocks.may_have_expired_rows
+                if key and not (row and row.answer) and not (has_expired and key not in values):
                     require(key in values, "a kept result is in the store", work)
                     check_answer(work, values[key])
 
