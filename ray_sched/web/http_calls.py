@@ -291,7 +291,10 @@ class HttpCalls:
 
         def read(future: Future[Any]) -> cb.Value | None:
             with suppress(KeyMissingError, BadMessageError):
-                return self._value_of(future)
+                value = self._value_of(future)
+                # A large result may be freed at any moment. Its call has not failed.
+                if future.large is None or value.error.cause != cb.RemoteError.RESULT_LOST:
+                    return value
             return None
 
         future = await self.find(name)

@@ -142,6 +142,13 @@ def test_a_call_is_followed_until_its_result(http: httpx.Client) -> None:
     assert states[-1]["result"] == "waited"
 
 
+def test_a_call_whose_large_result_was_delivered_is_done(http: httpx.Client, client: Client) -> None:
+    client.function(lambda: "x" * 2_000_000, name="delivered")
+    assert len(http.post("/functions/delivered", json=[]).json()) == 2_000_000
+    [call] = http.get("/api/calls?search=delivered&limit=1").json()["calls"]
+    assert [http.get(f"/calls/{call['id']}").json()["state"] for _ in range(3)] == ["done"] * 3
+
+
 def test_a_job_waits_for_its_time_and_a_failed_one_runs_again(http: httpx.Client, tmp_path: Path) -> None:
     assert http.get("/healthz", headers={"Authorization": ""}).json() == {"takes_calls": True}
     assert http.post("/functions/power?delay_s=0.1", json=[3]).json() == 9
