@@ -3,7 +3,7 @@
 | an attempt ends because | the call |
 | --- | --- |
 | the function returns | ends with its result |
-| the function raises an error of `retry_on`, or reaches its time limit | is repeated, `retries` times |
+| the function raises an error of `retry_on`, such as TimeLimitError | is repeated, `retries` times |
 | the function raises `Retry`, which may name the pause | is repeated, `retries` times |
 | its executor is gone | is repeated, `retries` times |
 | memory has run out: it would end the next executor, too | fails |

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from itertools import groupby
 from operator import attrgetter
@@ -11,6 +12,7 @@ from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result, count_of
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.retrying import outcome_after
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
@@ -22,10 +24,12 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.stats.call_counts import CallCounts
+from ray_sched.errors import BadMessageError, TimeLimitError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.codec import parse
 
 _header_of: Final = attrgetter("header")
 
@@ -179,7 +183,7 @@ class RunReports:
         else:
             if kind != pb.Outcome.CANCELLED:
                 self.counts.add(outcome.function or call.header.name, 0, 1)
-            self._attempts.fail(call, kind, outcome.error, outcome.value, now)
+            self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
 
     def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
         """Handle a run whose executor could not read an argument or an input."""
@@ -194,6 +198,19 @@ class RunReports:
         plan = self._plans.get(header.name) if header.is_dag else None
         for name in plan.names if plan else (header.name,):
             self.counts.add(name, done, 0)
+
+
+def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
+    """Return the kind of a failure.
+
+    If the kernel has enforced a time limit, the executor's next process reports that, and does not know
+    `retry_on`.
+    """
+    if outcome.kind == pb.Outcome.MAY_RETRY and (retry_on := header.fields.options.retry_on):
+        with contextlib.suppress(BadMessageError):
+            if parse(cb.Value, outcome.value).error.cause == cb.RemoteError.TIME_LIMIT:
+                return outcome_after(TimeLimitError, retry_on)
+    return outcome.kind
 
 
 def _result_in(outcome: pb.Outcome) -> Result:

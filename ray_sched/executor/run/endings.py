@@ -16,11 +16,12 @@ from typing import Any, Final
 from ray_sched.blobs import shared_files
 from ray_sched.core.calls.blobs import COPY, blob_name
 from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.calls.retrying import outcome_after
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
 from ray_sched.core.executing.run_log import RunLog
 from ray_sched.core.owner.attempts import naming_pause
-from ray_sched.errors import ExecutionError, HttpError, RaySchedError, Retry, TimeLimitError
+from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
@@ -280,7 +281,7 @@ class Endings:
 
     def _failure(self, request: RunRequest, error: BaseException) -> tuple[pb.Outcome, tuple[str, str]]:
         """Return the outcome, and the error's text and traceback for `runs`."""
-        traceback = ""
+        traceback, retry_on = "", request.header.options.retry_on
         if isinstance(error, NotRegisteredError):
             self._history.request(request, "{} failed: FunctionNotFoundError")
             kind, text, value = pb.Outcome.NOT_RUN, str(error), NOT_FOUND
@@ -294,10 +295,10 @@ class Endings:
         elif isinstance(error, StoppedError):
             self._history.request(request, "{} {}", text := str(error))
             is_cancelled = error.cause == cb.RemoteError.CANCELLED
-            kind = pb.Outcome.CANCELLED if is_cancelled else _judged(request, TimeLimitError)
+            kind = pb.Outcome.CANCELLED if is_cancelled else outcome_after(TimeLimitError, retry_on)
             value = failure(text, cause=error.cause)
         else:
-            kind = pb.Outcome.FAILED if _is_fault_of_caller(error) else _judged(request, type(error))
+            kind = pb.Outcome.FAILED if _is_fault_of_caller(error) else outcome_after(type(error), retry_on)
             text, traceback, value = self._raised(request, error)
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
             kind = pb.Outcome.FAILED
@@ -347,14 +348,3 @@ def _http_status(error: BaseException) -> int:
 def _is_fault_of_caller(error: BaseException) -> bool:
     """Return whether an error is the caller's fault, so that another attempt would fail, too."""
     return isinstance(error, BadArgumentsError) or 400 <= _http_status(error) < 500
-
-
-def _judged(request: RunRequest, error: type[BaseException]) -> pb.Outcome.Kind:
-    """Return MAY_RETRY if the option `retry_on` allows another attempt, else FAILED.
-
-    Each error of a function also counts as an ExecutionError, as it does for its caller.
-    """
-    allowed = request.header.options.retry_on
-    classes = {f"{each.__module__}:{each.__qualname__}" for each in (*error.__mro__, *ExecutionError.__mro__)}
-    is_allowed = not allowed or not classes.isdisjoint(allowed) or issubclass(error, Retry)
-    return pb.Outcome.MAY_RETRY if is_allowed else pb.Outcome.FAILED

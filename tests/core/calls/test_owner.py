@@ -12,6 +12,7 @@ from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.owner.attempts import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.errors import BadMessageError, QueueFullError
+from ray_sched.executor.process.previous_process import HELD_GIL, ProcessEnd
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -88,6 +89,14 @@ def test_a_call_is_repeated_as_often_as_its_retries_allow(group: Group, name: st
         assert group.end(runs[0], error=f"attempt {attempt}") == [], "a pause comes first"
         runs = group.later(1.0)
     assert runs == [] and "attempt 2" in group.error("1")
+
+
+@pytest.mark.parametrize(("retry_on", "repeats"), [("KeyError", 0), ("TimeoutError", 1), ("Exception", 1)])
+def test_a_time_limit_that_the_kernel_has_enforced_obeys_retry_on(group: Group, retry_on, repeats) -> None:
+    (run,) = group.call(id="1", retries=2, retry_on=[f"builtins:{retry_on}"])
+    group.nodes[group.tid(run)].outcomes.end(run, ProcessEnd(HELD_GIL, cb.RemoteError.TIME_LIMIT).outcome())
+    group.report(group.tid(run))
+    assert len(group.later(1.0)) == repeats
 
 
 @pytest.mark.parametrize("kind", [pb.Outcome.FAILED, pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED])
