@@ -84,6 +84,18 @@ with dask.config.set(scheduler=client):
 """) == ["True True True"]  # fmt: skip
 
 
+def test_only_the_tasks_of_to_sql_that_insert_rows_count_as_appending(run):
+    assert run("""
+import dask.dataframe as dd, pandas as pd
+from ray_sched.client.graphs.tasks import TaskPickler
+
+frame = dd.from_pandas(pd.DataFrame({"value": values[0]}), npartitions=3)
+graph = frame.to_sql("table", "sqlite:///a.db", compute=False).dask
+appending = [key for key, task in dict(graph).items() if TaskPickler().dumps(task, [], {}).appends]
+print(sorted(dask.utils.key_split(key) for key in appending))
+""") == ["['to_sql', 'to_sql', 'to_sql', 'to_sql_chunk']"]  # fmt: skip
+
+
 def test_tasks_read_the_data_sets_of_h5py(run):
     lines = run("""
 import h5py, io

@@ -27,6 +27,8 @@ from ray_sched.runtime import placeholders
 from ray_sched.serialization import own_modules
 
 _LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
+_APPENDING: Final = ("dask.dataframe.io.hdf", "_pd_to_hdf"), ("dask.dataframe.io.sql", "_to_sql_chunk")
+"""Dask's functions that write their rows twice if they run twice."""
 
 
 # --- what executors run ---
@@ -184,7 +186,7 @@ class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_code(self, obj: Any) -> Any:
         if targets.is_store(obj):
             return targets.checked_store, ()
-        if obj is getattr(sys.modules.get("dask.dataframe.io.hdf"), "_pd_to_hdf", None):
+        if any(obj is getattr(sys.modules.get(module), name, None) for module, name in _APPENDING):
             self._task.appends = True
             return NotImplemented
         kind = type(obj)
