@@ -195,6 +195,12 @@ class Results:
         elif not is_own:
             self._watchers.setdefault(call, {})[to, name] = None
 
+    def answer_unwritten(self, call: Call, now: float) -> None:
+        """Answer an ended call that leaves the table, without waiting for the store."""
+        if call in self._unwritten:
+            self._unwritten.remove(call)
+            self._answer(call.header, [call], [call.answer], now)
+
     def is_watched(self, call: Call) -> bool:
         return call in self._watchers
 

@@ -94,6 +94,16 @@ def test_a_full_disk_refuses_new_jobs_and_loses_none(head: Head) -> None:
     assert head.submit("new", key="k") == head.finish() == "new"
 
 
+@pytest.mark.parametrize("result_key", ["", "out"])
+def test_a_job_that_is_refused_after_a_restart_gets_its_error(head: Head, result_key: str) -> None:
+    head.owner.submit(header(detached=True, result_key=result_key), ["a"], [b""], head.now)
+    head.handler.save()  # the journal has it, and the disk does not
+    head.is_disk_full = True
+    head.restart_ingress()
+    head.later(5)
+    assert "the disk is full" in error_of(head.answers["a"][-1])
+
+
 def test_new_jobs_leave_the_last_room_to_accepted_ones(head: Head, monkeypatch: pytest.MonkeyPatch) -> None:
     head.submit("a", "b")
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, *[100] * 8)))
