@@ -12,11 +12,11 @@ from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result, count_of
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.inputs import Inputs
-from ray_sched.core.calls.retrying import outcome_after
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.executing.retrying import outcome_after
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch.splitting import Splitting

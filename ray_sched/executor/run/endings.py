@@ -16,9 +16,9 @@ from typing import Any, Final
 from ray_sched.blobs import shared_files
 from ray_sched.core.calls.blobs import COPY, blob_name
 from ray_sched.core.calls.destination import LONG_CALL_S
-from ray_sched.core.calls.retrying import outcome_after
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.executing.requests import OriginalRequest, RunRequest
+from ray_sched.core.executing.retrying import outcome_after
 from ray_sched.core.executing.run_log import RunLog
 from ray_sched.core.owner.attempts import naming_pause
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
