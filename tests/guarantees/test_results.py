@@ -18,6 +18,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from subprocess import Popen
 from typing import Any, NamedTuple
@@ -123,10 +124,15 @@ def only_on(ip: str, client: Client, folder: Path) -> Iterator[None]:
     folder /= os.urandom(4).hex()
     folder.mkdir()
     calls = []
+    occupying = client.function(occupy).options(retries=1)  # the test before may just have killed an executor
+
+    def have_started(count: int) -> bool:
+        return len(lines(folder / "started")) == count
+
     try:
         for count in range(1, EXECUTORS + 1):
-            calls.append(client.submit(occupy, folder, ip))
-            eventually(lambda: len(lines(folder / "started")) == count, "an executor is free", SLOW_S)  # noqa: B023
+            calls.append(occupying(folder, ip))
+            eventually(partial(have_started, count), "an executor is free", SLOW_S, calls.__repr__)
         (folder / "all").touch()
         free = lines(folder / "started").count(ip)
         eventually(lambda: sum(call.done() for call in calls) == free, "the machine is free")
