@@ -201,7 +201,11 @@ class Attempts:
         """
         header = call.header
         if kind == Outcome.MAY_RETRY and not header.is_step:
-            if _has_attempts_left(call):
+            has_attempts_left = _has_attempts_left(call)
+            if has_attempts_left and CANCEL in call.marks:  # only the cancellation makes this the last one
+                self.end_as_cancelled(call, now, has_begun=True)
+                return
+            if has_attempts_left and not call.marks:
                 self._pauses.hold(call, RETRY, Paused(now + self._pause_s(call, answer), error), now)
                 return
             kind = Outcome.FAILED
@@ -262,4 +266,4 @@ class Attempts:
 
 
 def _has_attempts_left(call: Call) -> bool:
-    return not call.marks and call.failures + call.header.fields.repetition < call.header.retries
+    return call.failures + call.header.fields.repetition < call.header.retries

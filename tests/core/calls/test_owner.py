@@ -150,6 +150,7 @@ def test_a_waiting_call_is_cancelled_and_a_sent_one_only_if_the_caller_insists(g
     assert not run.is_cancelled
     assert not group.cancel("sent", RUNNING) and run.is_cancelled
     assert group.end(run) == group.later(1.0) == [], "it is not repeated"
+    assert "cancelled while it ran" in group.error("sent")
 
 
 def test_a_cancelled_call_that_comes_back_does_not_run(group: Group) -> None:
