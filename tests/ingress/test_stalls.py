@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import gc
+import multiprocessing
 import weakref
-from collections.abc import Iterator
 
 import pytest
 
@@ -16,17 +15,8 @@ class Cycle:
         self.itself = self
 
 
-@pytest.fixture
-def collector() -> Iterator[Collector]:
-    before = gc.get_threshold()
-    yield Collector(0.0)
-    gc.set_threshold(*before)
-
-
-@pytest.mark.parametrize(("calls", "due_s"), [(0, LEAST_PAUSE_S), (SMALL_TABLE + 1, LONGEST_PAUSE_S)])
-def test_old_garbage_is_collected_later_if_the_table_is_large(
-    collector: Collector, calls: int, due_s: float
-) -> None:
+def collects_when_due(calls: int, due_s: float) -> None:
+    collector = Collector(0.0)
     cycle = Cycle()
     reference = weakref.ref(cycle)
     collector.tick(SMALL_TABLE + 1, 1.0)
@@ -35,3 +25,10 @@ def test_old_garbage_is_collected_later_if_the_table_is_large(
     assert reference() is not None
     collector.tick(calls, due_s)
     assert reference() is None
+
+
+@pytest.mark.parametrize(("calls", "due_s"), [(0, LEAST_PAUSE_S), (SMALL_TABLE + 1, LONGEST_PAUSE_S)])
+def test_old_garbage_is_collected_later_if_the_table_is_large(calls: int, due_s: float) -> None:
+    """This needs a process of its own: `gc.collect` does nothing while another thread collects."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        pool.apply(collects_when_due, (calls, due_s))
