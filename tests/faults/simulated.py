@@ -420,15 +420,15 @@ class Simulation:
                 row = self._row_of(id)
                 if row and row.answer and row.state == SUCCEEDED and row.answer != NOT_IN_STORE:
                     check_answer(work, row.answer)
-                # A job's small result expires with its row. The simulated store lets nothing expire.
-                has_expired = not row and work.options.detached and self.world.clocks.may_have_expired_rows
-                if key and not (row and row.answer) and not (has_expired and key not in values):
+                if key and not (row and row.answer):
                     require(key in values, "a kept result is in the store", work)
                     check_answer(work, values[key])
 
     def _row_of(self, id: str) -> Row | None:
         if self.world.jobs:
             return self.world.jobs.disk.synced.get(id)
+        if self.world.clocks.may_have_expired_rows:  # as for the store's values, the write counts
+            return self.ingress.job_file.committed.get(id)
         return next(iter(self.ingress.job_file.by_ids([id])), None)
 
     def _check_leaks(self) -> None:

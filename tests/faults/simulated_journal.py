@@ -140,8 +140,6 @@ class Rules:
 
     def on_journal_lost(self, rows: Mapping[str, Row]) -> None:
         """The head's machine has failed, and these rows are left."""
-        if self._world.limits:
-            self._world.limits.on_head_lost()
         for id, work in [*self.works.items()]:
             if id not in rows:
                 work.is_lost = True

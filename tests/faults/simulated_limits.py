@@ -26,8 +26,7 @@ class Limits:
     def __init__(self, world: World) -> None:
         self._world = world
         self._limit = world.rng.choice([*LIMITS])
-        self._starts: list[tuple[float, bool]] = []
-        """When each call began, and whether it is a job."""
+        self._starts: list[float] = []
         self._joined = defaultdict[str, dict[str, tuple[float, int]]](dict)
         """For each lock: when its calls are due, and in which order they were accepted."""
         self._begun: set[str] = set()
@@ -53,10 +52,6 @@ class Limits:
         for calls in self._joined.values():
             calls.pop(id, None)
 
-    def on_head_lost(self) -> None:
-        """A rate may forget the latest starts of calls that are not jobs (`docs/limits.md`)."""
-        self._starts = [(at, is_job) for at, is_job in self._starts if is_job]
-
     def on_begun(self, request: RunRequest) -> None:
         """A function begins. An executor that the Ingress has given up may still run its calls."""
         world, options = self._world, request.header.options
@@ -71,8 +66,8 @@ class Limits:
             ids = {each.id for each in runs if each.header.options.limit}
             require(len(ids) <= (concurrency or len(ids)), "no more calls run than their limit allows", ids)
             world.seen["a limit is full"] += len(ids) == concurrency
-            self._starts += [(world.now, options.detached)] * request.is_first
-            recent = [at for at, _ in self._starts if at > world.now - window_s]
+            self._starts += [world.now] * request.is_first
+            recent = [at for at in self._starts if at > world.now - window_s]
             if world.clocks.spread_s and world.seen["the Ingress is killed"]:  # the rows have Unix times
                 recent = []
             require(len(recent) <= rate, "a rate holds in every window", request.id, recent)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ray_sched.core.calls.programs import Program
+from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.ingress import earlier_files
 from ray_sched.ingress.handler import Files
 from ray_sched.ingress.job_file import JobFile
@@ -66,7 +67,15 @@ class JobsInMemory(JobFile):
 
     def __init__(self) -> None:
         super().__init__("", is_durable=False)
+        self.committed: dict[str, Row] = {}
+        """The committed rows, by id. Those that have expired are still here."""
         self._format()
+
+    def commit(self, changes: Commit) -> None:
+        super().commit(changes)
+        for id in changes.removed:
+            self.committed.pop(id, None)
+        self.committed.update({row.id: row for row in changes.rows})
 
     def _format(self) -> None:
         self._connections.clear()
