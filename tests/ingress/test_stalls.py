@@ -15,20 +15,21 @@ class Cycle:
         self.itself = self
 
 
-def collects_when_due(calls: int, due_s: float) -> None:
+def is_collected(calls: int, due_s: float) -> tuple[bool, bool]:
+    """Return whether an old cycle is gone a second before `due_s`, and at `due_s`."""
     collector = Collector(0.0)
     cycle = Cycle()
     reference = weakref.ref(cycle)
     collector.tick(SMALL_TABLE + 1, 1.0)
     del cycle
     collector.tick(calls, due_s - 1)
-    assert reference() is not None
+    is_gone_early = reference() is None
     collector.tick(calls, due_s)
-    assert reference() is None
+    return is_gone_early, reference() is None
 
 
 @pytest.mark.parametrize(("calls", "due_s"), [(0, LEAST_PAUSE_S), (SMALL_TABLE + 1, LONGEST_PAUSE_S)])
 def test_old_garbage_is_collected_later_if_the_table_is_large(calls: int, due_s: float) -> None:
     """This needs a process of its own: `gc.collect` does nothing while another thread collects."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        pool.apply(collects_when_due, (calls, due_s))
+        assert pool.apply(is_collected, (calls, due_s)) == (False, True)
