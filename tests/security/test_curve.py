@@ -84,7 +84,7 @@ def test_each_port_admits_only_the_keys_that_the_documentation_names(
         (mallory / name).write_bytes((keys_folder / name).read_bytes())
     with pytest.raises(NotRunningError, match="requires access keys, connect with keys=FOLDER"):
         ray_sched.connect(HOST, timeout_s=1.0)
-    with pytest.raises(NotRunningError, match=r"is this client.s, .* among those that it admits"):
+    with pytest.raises(NotRunningError, match=r"Is this client.s access key, .* among those that it admits"):
         ray_sched.connect(HOST, timeout_s=1.0, keys=mallory)
     for own in (None, Keys.of_client(mallory)):
         kvs = KvsClient(HOST, "127.0.18.7", timeout_s=0.5, retries=0, keys=own)

@@ -67,7 +67,7 @@ class JobNeeds:
                 uses = jobs_pb2.Uses(program=program, keys=self._keys[start : start + MAX_KEYS])
                 parts = [uses.SerializeToString(), USES]
                 self._connection.send_request(
-                    ports.FUNCTION_CALL, parts, "keep idempotency keys", REPLY_S, self._on_reply
+                    ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, self._on_reply
                 )
             self._sent[program] = len(self._keys)
 

@@ -479,8 +479,8 @@ class Connection:
         else:  # a scheduler does not answer clients that it does not admit
             public_key = self._keys.public.decode()
             hint = (
-                "Does it use access keys (security.curve), is its own still the same, and is this client's, "
-                f"{public_key}, among those that it admits?"
+                "Does it use access keys (security.curve)? Has the group's access key changed? "
+                f"Is this client's access key, {public_key}, among those that it admits?"
             )
         request.on_reply(
             TimedOutError(

@@ -251,7 +251,7 @@ class Ledger:
                 owner.interrupt(
                     call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
                 )
-            owner.results.answer_unwritten(call, now)  # a restart may have lost the request to reply to
+            owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
             self._forget(call, now)
             changes.removed.add(call.id)  # in case only the sync has failed
 

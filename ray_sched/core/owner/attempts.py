@@ -3,7 +3,8 @@
 | an attempt ends because | the call |
 | --- | --- |
 | the function returns | ends with its result |
-| the function raises an error of `retry_on`, such as TimeLimitError | is repeated, `retries` times |
+| the function raises an error of `retry_on` | is repeated, `retries` times |
+| it reaches its time limit, and TimeLimitError matches `retry_on` | is repeated, `retries` times |
 | the function raises `Retry`, which may name the pause | is repeated, `retries` times |
 | its executor is gone | is repeated, `retries` times |
 | memory has run out: it would end the next executor, too | fails |
@@ -202,7 +203,7 @@ class Attempts:
         header = call.header
         if kind == Outcome.MAY_RETRY and not header.is_step:
             has_attempts_left = _has_attempts_left(call)
-            if has_attempts_left and CANCEL in call.marks:  # only the cancellation makes this the last one
+            if has_attempts_left and CANCEL in call.marks:  # without the cancellation, it would run again
                 self.end_as_cancelled(call, now, has_begun=True)
                 return
             if has_attempts_left and not call.marks:

@@ -203,8 +203,8 @@ class RunReports:
 def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
     """Return the kind of a failure.
 
-    If the kernel has enforced a time limit, the executor's next process reports that, and does not know
-    `retry_on`.
+    A function that holds the GIL past its time limit ends with its process. The executor's next process
+    reports that. It does not know `retry_on`, so the option is applied here.
     """
     if outcome.kind == pb.Outcome.MAY_RETRY and (retry_on := header.fields.options.retry_on):
         with contextlib.suppress(BadMessageError):

@@ -299,7 +299,7 @@ class Rules:
                     break
 
     def _next_of(self, name: str) -> Call | None:
-        """Return a lock's next call. If that has a limit, queue it there instead."""
+        """Return a lock's next call. If the call has a limit, queue it for that limit and return None."""
         lock = self.locks.get(name)
         if lock is None or lock.holder is not None or (call := lock.first) not in self.waiting:
             return None
