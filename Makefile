@@ -78,8 +78,8 @@ PROTOC := $(BIN)/protoc -Iproto
 GENERATED := build/proto
 PAGE := ray_sched/web/static
 
-# All tests that have no target of their own.
-SUITE := -n $(JOBS) --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
+# All tests that have no target of their own. If a shared group breaks, each of its tests waits for a time limit.
+SUITE := -n $(JOBS) --maxfail=10 --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
 
 # What tests need besides the environment.
 FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed

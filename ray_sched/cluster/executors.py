@@ -82,10 +82,11 @@ def _remote(cls: str, local_name: str) -> Any:
     """Return Ray's actor class for `module:Class`. `local_name` is the actor's name in local mode."""
     module, _, attribute = cls.partition(":")
     actor_class = getattr(importlib.import_module(module), attribute)
-    groups = getattr(actor_class, "CONCURRENCY_GROUPS", {})
+    groups = dict(getattr(actor_class, "CONCURRENCY_GROUPS", {}))
     if local_name:
         actor_class = local_mode.adapted(actor_class, local_name, groups)
-    return ray.remote(concurrency_groups=groups)(actor_class) if groups else ray.remote(actor_class)
+    default = groups.pop(ray_internals.DEFAULT_GROUP, None)
+    return ray.remote(max_concurrency=default, concurrency_groups=groups or None)(actor_class)
 
 
 class Demand(NamedTuple):

@@ -105,7 +105,7 @@ class _Actor:
         self._instance = instance
         self._pools = {
             group: ThreadPoolExecutor(threads, thread_name_prefix=f"local-{type(instance).__name__}-{group}")
-            for group, threads in {"": 1, **groups}.items()
+            for group, threads in {ray_internals.DEFAULT_GROUP: 1, **groups}.items()
         }
 
     def __getattr__(self, method: str) -> Any:

@@ -18,6 +18,9 @@ from typing import Any, Final
 
 log = logging.getLogger(__name__)
 
+DEFAULT_GROUP: Final = ""
+"""Our name for the concurrency group of the methods that name none."""
+
 _CONSTANTS: Final = {
     "ENABLE_RAY_CLUSTER": "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER",
     "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "RAY_ENABLE_UV_RUN_RUNTIME_ENV",
@@ -161,5 +164,5 @@ def is_in_mode(mode: int) -> bool:
 
 
 def concurrency_group(method: Callable[..., Any]) -> str:
-    """Return the concurrency group that `ray.method` has given to a method. Fallback: the default one, ""."""
-    return getattr(method, "__ray_concurrency_group__", "")
+    """Return the concurrency group that `ray.method` has given to a method. Fallback: the default one."""
+    return getattr(method, "__ray_concurrency_group__", DEFAULT_GROUP)

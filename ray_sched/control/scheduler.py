@@ -4,8 +4,11 @@ The Ingress forwards the requests of clients to it (`request_function` etc.). `c
 waits in the caller's thread. Python programs can also call the actor through its handle: see
 `handle_methods.py`.
 
-Those methods make it an async actor. Ray gives each concurrency group an event loop, where methods that are
-not async run one at a time.
+Those methods make it an async actor. They have an event loop of their own, so a flood of them delays no
+other request. All other methods share the default loop, and requests wait in `Threads`.
+
+Do not add a second concurrency group. In Ray 2.61, a group's thread that begins late runs the event loop of
+the next group, and its own group never answers.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
+from ray_sched.cluster.ray_internals import DEFAULT_GROUP
 from ray_sched.cluster.turns import Turn
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
@@ -42,8 +46,8 @@ log = logging.getLogger(__name__)
 LOAD_RETRY_S: Final = 1.0
 _THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
 """The number of threads for each kind of request."""
-MAX_HANDLE_CALLS: Final = 1_000_000
-"""The most open calls through the actor handle. Further ones wait in Ray."""
+MAX_OPEN: Final = 1_000_000
+"""The most open calls of methods in each event loop. Further ones wait in Ray."""
 
 
 def _direct(method: str) -> Any:
@@ -59,7 +63,7 @@ def _direct(method: str) -> Any:
 
 
 class SchedulerActor:
-    CONCURRENCY_GROUPS: Final = {"events": 1, "api": MAX_HANDLE_CALLS, **_THREADS}
+    CONCURRENCY_GROUPS: Final = {DEFAULT_GROUP: MAX_OPEN, "api": MAX_OPEN}
 
     def __init__(self, config: Config) -> None:
         from ray_sched.control.apps import Apps  # see `group.PARTS`
@@ -112,23 +116,18 @@ class SchedulerActor:
 
     # --- requests from clients, forwarded by the Ingress ---
 
-    @ray.method(concurrency_group="functions")
     async def request_function(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("functions", self._handle_request, port, body, deadline, request)
 
-    @ray.method(concurrency_group="lists")
     async def request_list(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("lists", self._handle_request, port, body, deadline, request)
 
-    @ray.method(concurrency_group="dags")
     async def request_dag(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("dags", self._handle_request, port, body, deadline, request)
 
-    @ray.method(concurrency_group="deletes")
     async def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("deletes", self._handle_request, port, body, deadline, request)
 
-    @ray.method(concurrency_group="apps")
     async def request_apps(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
         return await self._requests.run("apps", self._handle_request, port, body, deadline, request)
 
@@ -190,21 +189,17 @@ class SchedulerActor:
 
     # --- for the other actors ---
 
-    @ray.method(concurrency_group="events")
     def whole_update(self) -> Update | None:
         """Return all that the Ingress needs after a restart or a lost update; None until that is loaded."""
         return self._catalog.full_update()
 
-    @ray.method(concurrency_group="events")
     def keep_dags(self, names: Sequence[str]) -> None:
         """From the Ingress: jobs or schedules need these functions and DAGs."""
         self._catalog.keep_dags(names)
 
-    @ray.method(concurrency_group="events")
     def dag_functions(self) -> dict[str, Sequence[str]]:
         return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
 
-    @ray.method(concurrency_group="peers")
     async def learn_dags(self, candidates: Sequence[str]) -> None:
         await self._requests.run("peers", self._catalog.learn_dags, candidates)
 
