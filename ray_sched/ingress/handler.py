@@ -295,12 +295,18 @@ class CallHandler:
 
     def _end_program(self, program: str) -> Work[None]:
         yield from self.requests.cancelling.of_program(program, pb.Cancellation.RUNNING)
+        yield from self._stop_awaiting_arguments(program)
         others = detached(program)
         for calls in in_slices([*self.owner.table.calls.values()]):
             if any(program_of(call.id) == others and call.arguments for call in calls):
                 return  # jobs may use the shared values, so they stay
             yield len(calls)
         self._outside.remove_shared(program)
+
+    def _stop_awaiting_arguments(self, program: str) -> Work[None]:
+        for call in [each for each in self.owner.given.of if each.header.caller == program]:
+            self.owner.stop_awaiting_arguments(call, self.work.now)
+            yield 1
 
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
@@ -359,6 +365,8 @@ class CallHandler:
         """Note that a program ends normally."""
         self.programs.said_goodbye(id)
         self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
+        if self.executors.is_restored:  # else the restored calls find out at their next run
+            self.work.start(self._stop_awaiting_arguments(id), now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:
         """Send a delayed reply."""

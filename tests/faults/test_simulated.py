@@ -138,6 +138,16 @@ def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
     simulate(seed, features=Features())
 
 
+@pytest.mark.parametrize("seed", [30221, 32342])
+def test_no_call_waits_for_the_arguments_of_a_dead_program(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.parametrize("seed", [30840, 31380])
+def test_a_busy_machine_keeps_its_results_through_a_restart_of_the_ingress(seed: int) -> None:
+    simulate(seed, features=Features.of(seed)._replace(has_fold=True, is_durable=False))
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.effects import Effects, Write
-from ray_sched.core.calls.sessions import ExecutorSession
+from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
@@ -158,7 +158,7 @@ class Machine:
 
 
 class Blobs:
-    def __init__(self, config: Config, table: CallTable, effects: Effects) -> None:
+    def __init__(self, config: Config, table: CallTable, sessions: Sessions, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
         self.settled: list[Blob] = []
@@ -167,6 +167,7 @@ class Blobs:
         self.written: deque[Written] = deque()
         """The writes of copies that have ended. The owner passes them on to `Results`."""
         self._table = table
+        self._sessions = sessions
         self._effects = effects
         self._executor_timeout_s = config.scheduler.executor_timeout_s
         """The time that executors have to report after a restart."""
@@ -410,8 +411,9 @@ class Blobs:
 
     def on_executor_gone(self, session: ExecutorSession, now: float) -> None:
         machine = self.machines.get(session.address[0])
-        if machine is not None and machine.sessions.pop(session, None) is not None:
-            machine.until = now + AWAY_S
+        if machine is not None:
+            has_reported = machine.sessions.pop(session, None) is not None
+            machine.until = now + AWAY_S if has_reported else max(machine.until, now + AWAY_S)
 
     def on_listed(
         self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], sessions: Iterable[ExecutorSession],
@@ -474,6 +476,10 @@ class Blobs:
     def _machine(self, ip: str, now: float) -> Machine:
         return self.machines.get(ip) or self.machines.setdefault(ip, Machine(now + self._executor_timeout_s))
 
+    def _has_executor(self, ip: str) -> bool:
+        """Return whether a machine has an executor, even one that is too busy to report after a restart."""
+        return any(address[0] == ip for address in self._sessions.by_address)
+
     def tick(self, now: float) -> None:
         self._expire(now)
         if self.of:
@@ -481,7 +487,7 @@ class Blobs:
         elif now - self._had_blobs_at >= MAKERS_S:
             self._makers.clear()
         for ip, machine in [*self.machines.items()]:
-            if not machine.sessions and now >= machine.until:
+            if not machine.sessions and now >= machine.until and not self._has_executor(ip):
                 for blob in [*machine.blobs]:
                     self._lose(blob, ip)
                 del self.machines[ip]

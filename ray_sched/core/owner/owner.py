@@ -19,7 +19,7 @@ from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import Queued
+from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.accepting import Accepting, Refusals
 from ray_sched.core.owner.admission import Admission
@@ -81,7 +81,7 @@ class CallOwner:
         self.rules = rules = Rules()
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
         self.sessions = sessions = Sessions(config, effects, unix_offset_s)
-        self.blobs = blobs = Blobs(config, table, effects)
+        self.blobs = blobs = Blobs(config, table, sessions, effects)
         self.holds = holds = Holds(table, blobs)
         self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
         self.given = given = GivenValues(table, results.callers, effects)
@@ -232,6 +232,13 @@ class CallOwner:
         """
         self._accepting.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
+
+    def stop_awaiting_arguments(self, call: Call, now: float) -> None:
+        """Fail a call that waits for its large arguments, or whose step does, if its client has departed."""
+        for each in self.dag_runs.steps_of(call) or [call]:
+            if isinstance(each.state, NeedsArguments):
+                self.attempts.ask_for_arguments(each, now)
+                self._pass_on(now)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
         """Cancel a call by its id or idempotency key. Returns whether it was waiting."""
