@@ -438,6 +438,8 @@ class Simulation:
             program.die(says_goodbye=True)
         for executor in (*self.executors, *self.originals):
             executor.vanish()
+        while ingress.unwritten:  # a goodbye may end calls, and the next line would drop their writes
+            world.run(world.now + 0.01)
         ingress.stop_heartbeats()
         for _ in range(3):
             world.run(world.now + KEPT_S + 1)
