@@ -59,6 +59,8 @@ class DagRun:
         self.plan = plan
         self.name = f"{call.id}/{serial}"
         self.steps: dict[str, Call] = {}
+        self.depth = call.header.depth
+        """The depth that the steps need. It grows if a nested call waits for the DAG's lock or limit."""
         self.open = 0
         """The number of steps that have not ended."""
         self.has_failed = False

@@ -100,6 +100,8 @@ class Admission:
         if self._mode.waits_for_store(call.header):
             self._pauses.pause(call, now + STORE_PAUSE_S, now)
             return
+        if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
+            self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
         try:
             self._dispatcher.place([call], now, first=first, again=again)
         except RaySchedError as error:
@@ -165,8 +167,17 @@ class Admission:
             self._table.transition([call], RELEASE, now, IN_QUEUE)
             self.place(call, now)
         for call, depth in self._rules.take_too_shallow():
-            if isinstance(call.state, (Queued, Held)) and call.header.depth < depth:
-                self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+            self._deepen(call, depth, now)
+
+    def _deepen(self, call: Call, depth: int, now: float) -> None:
+        """Give a waiting call a greater depth, and its queued steps too. Other steps get it in `place`."""
+        steps = []
+        if (run := self._dag_runs.ruled.get(call)) is not None:
+            run.depth = max(run.depth, depth)
+            steps = [step for step in run.steps.values() if step.queue is not None]
+        for each in (call, *steps):
+            if isinstance(each.state, (Queued, Held)) and each.header.depth < depth:
+                self.rewrite(each, each.header.with_depth(depth), each.arguments, now)
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
         """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""

@@ -262,10 +262,12 @@ class Rules:
         heapq.heappush(limit.order, (-depth, -header.priority, round, serial, call))
         self._due_limits[limit] = None
         if depth:
-            self._deepen_holders(limit.unstarted, depth)
+            self._deepen_holders(limit.holders if limit.settings.concurrency else limit.unstarted, depth)
 
     def _deepen_holders(self, holders: Iterable[Call], depth: int) -> None:
-        shallow = [each for each in holders if isinstance(each.state, Queued) and each.header.depth < depth]
+        """Deepen the holders that need an executor. A DAG does so while it lingers, for its steps."""
+        waiting = [each for each in holders if isinstance(each.state, Queued) or each in self._lingering]
+        shallow = [each for each in waiting if each.header.depth < depth]
         for call in sorted(shallow, key=lambda call: (call.came_at, call.id)):
             self._deepen(call, depth)
 

@@ -206,6 +206,25 @@ def test_so_does_a_call_that_was_at_an_executor_when_the_nested_one_came(rule):
     assert (run.id, run.header.depth) == ("outside", 1)
 
 
+@pytest.mark.parametrize("rule", [{"lock": "x"}, {"limit": "api"}])
+@pytest.mark.parametrize("first_function", ["waits", "is returned", "has ended"])
+def test_so_do_the_functions_of_a_dag(rule, first_function):
+    group = limited(1, concurrency=1)
+    if first_function == "waits":
+        group.call(id="waiting function")
+        assert not group.call(id="before")
+    runs = group.call(DIAMOND, **rule)
+    if first_function == "has ended":
+        start(group, *runs)
+        group.nodes[0].outcomes.end(*runs, pb.Outcome(kind=pb.Outcome.DONE))
+        assert not group.report(0, least_depth=1, open=0)
+    later = group.call(id="nested", depth=1, **rule)
+    if first_function == "is returned":
+        group.nodes[0].outcomes.end(*runs, pb.Outcome(kind=pb.Outcome.RETURNED))
+    run, *_ = later or group.report(0, least_depth=1, open=0)
+    assert (functions([run]), run.header.depth) == (["b" if first_function == "has ended" else "a"], 1)
+
+
 def test_a_call_fails_at_once_if_its_input_would_come_after_it():
     group = Group(1)
     group.call(id="tomorrow", lock="x", detached=True, delay_s=86_400)
