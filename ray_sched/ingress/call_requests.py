@@ -281,6 +281,8 @@ class CallRequests:
                     owner.results.watch(part, (lookup.caller, lookup.reply_to), part.id, now, resumes=True)
             elif (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
                 states[name] = owner.dag_runs.phase_of(call)
+                if lookup.depth:
+                    owner.deepen(owner.alone(call, name, now), lookup.depth)
                 if call.work is not None:
                     work[name] = call.work
                 if lookup.caller:

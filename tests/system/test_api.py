@@ -160,6 +160,19 @@ def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str)
     assert leaves(CONFIG.executor.count + 1).result(WAIT_S) == 2 ** (CONFIG.executor.count + 1)
 
 
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
+def test_all_executors_can_wait_for_a_call_from_outside(client: Client, tmp_path: Path) -> None:
+    def wait_for(folder: str, name: str) -> Any:
+        hold(folder, name)
+        return ray_sched.connect().future(folder).result(WAIT_S)
+
+    waiting = [client.submit(wait_for, str(tmp_path), name) for name in "abc"]
+    eventually(lambda: len([*tmp_path.iterdir()]) == 3, "all executors are taken")
+    outside = client.function(square).options(key=str(tmp_path)).enqueue(4)
+    (tmp_path / "go").touch()
+    assert [each.result(WAIT_S) for each in (*waiting, outside)] == [16] * 4
+
+
 def test_a_function_makes_room_while_its_own_event_loop_reads_a_stream(client: Client) -> None:
     @client.function
     def levels(depth: int) -> Any:

@@ -129,6 +129,10 @@ class Channel:
         """Ask for the states of calls, without their results. Raises NotRunningError."""
         self._ask(pb.Lookup(names=names), on_reply)
 
+    def deepen(self, name: str, depth: int) -> None:
+        """Say that a function may wait for a call that it has not made. Raises NotRunningError."""
+        self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
+
     def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
         parts = [lookup.SerializeToString(), LOOKUP]
         self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", REPLY_S, on_reply)

@@ -23,6 +23,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.states import DONE
 from ray_sched.errors import KeyMissingError, NotRunningError, RaySchedError
 from ray_sched.kvs.lattices import Lattice
+from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
 
@@ -66,6 +67,8 @@ class Finder:
 
         Raises KeyMissingError, TimedOutError, KvsError.
         """
+        if not ended_only and (function := nesting.current()) is not None:
+            self._channel.deepen(name, function.depth + 1)
         if not ended_only and (own := self._own(name)) is not None:
             return own
         self._channel.confirm()  # results that this client has got are no longer in the table then

@@ -60,7 +60,7 @@ class DagRun:
         self.name = f"{call.id}/{serial}"
         self.steps: dict[str, Call] = {}
         self.depth = call.header.depth
-        """The depth that the steps need. It grows if a nested call waits for the DAG's lock or limit."""
+        """The depth that the steps need. It grows if a nested call waits for the DAG."""
         self.open = 0
         """The number of steps that have not ended."""
         self.has_failed = False

@@ -262,6 +262,7 @@ class Accepting:
             self._make_job(holder, header, arguments, now)
         if header.has_files:
             self._given.free_unless_held(header, arguments, holder, now)
+        self._admission.deepen(holder, header.depth)
         if header.reply_to:
             self._results.watch(holder, (header.caller, header.reply_to), id, now)
         return True

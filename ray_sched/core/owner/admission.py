@@ -1,8 +1,12 @@
-"""The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit."""
+"""The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit.
+
+A call for which a more deeply nested one waits gets the same depth: see `Admission.deepen`.
+"""
 
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Sequence
 
 from ray_sched.config import Config
@@ -18,6 +22,7 @@ from ray_sched.core.calls.states import (
     NeedsRules,
     Paused,
     Queued,
+    Sent,
 )
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.attempts import NOT_SHARED, Attempts
@@ -60,6 +65,8 @@ class Admission:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
+        self._too_shallow: OrderedDict[Call, int] = OrderedDict()
+        """The calls for which a more deeply nested one waits, each with the depth that it needs."""
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
@@ -127,6 +134,8 @@ class Admission:
         if isinstance(verdict, InputError):
             self._attempts.fail(call, verdict.kind, verdict.text, verdict.value, now)
             return False
+        if not verdict:
+            self._deepen_inputs(call, call.header.depth)
         size = len(whole.arguments) + call.input_bytes
         if verdict and size > self._max_message_bytes:
             hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
@@ -146,7 +155,7 @@ class Admission:
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if self._inputs.is_due:
+        if self._inputs.is_due or self._too_shallow:
             return -math.inf
         if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at
@@ -167,17 +176,9 @@ class Admission:
             self._table.transition([call], RELEASE, now, IN_QUEUE)
             self.place(call, now)
         for call, depth in self._rules.take_too_shallow():
-            self._deepen(call, depth, now)
-
-    def _deepen(self, call: Call, depth: int, now: float) -> None:
-        """Give a waiting call a greater depth, and its queued steps too. Other steps get it in `place`."""
-        steps = []
-        if (run := self._dag_runs.ruled.get(call)) is not None:
-            run.depth = max(run.depth, depth)
-            steps = [step for step in run.steps.values() if step.queue is not None]
-        for each in (call, *steps):
-            if isinstance(each.state, (Queued, Held)) and each.header.depth < depth:
-                self.rewrite(each, each.header.with_depth(depth), each.arguments, now)
+            self.deepen(call, depth)
+        for _ in range(min(len(self._too_shallow), SLICE)):
+            self._set_depth(*self._too_shallow.popitem(last=False), now)
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
         """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
@@ -192,3 +193,29 @@ class Admission:
         else:
             reason = f"{NOT_SHARED}, and its program has not sent them again"
             self._attempts.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)
+
+    # --- calls for which nested ones wait ---
+
+    def deepen(self, call: Call, depth: int) -> None:
+        """Note that a call of this depth waits for `call`, which then gets the same depth.
+
+        Otherwise it would find no executor while all functions wait. It passes the depth on to the calls for
+        which it waits itself.
+        """
+        if depth > call.header.depth:
+            self._too_shallow[call] = max(depth, self._too_shallow.get(call, 0))
+
+    def _deepen_inputs(self, call: Call, depth: int) -> None:
+        for each in self._inputs.of.get(call, ()) if depth else ():
+            self.deepen(each, depth)
+
+    def _set_depth(self, call: Call, depth: int, now: float) -> None:
+        if (run := self._dag_runs.latest.get(call)) is not None:  # it may outlast its call
+            run.depth = max(run.depth, depth)
+            for step in run.steps.values():
+                self.deepen(step, depth)
+        # An executor may return a call that it has.
+        if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:
+            self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+            self._deepen_inputs(call, depth)
+            self._rules.on_deepened(call)

@@ -24,8 +24,8 @@ class DagRuns:
     ) -> None:
         self.by_name: dict[str, DagRun] = {}
         """The runs by name. A run stays until its last step has ended, which may be after its call's end."""
-        self.ruled: dict[Call, DagRun] = {}
-        """The runs that hold a lock or a slot of a limit, by their calls."""
+        self.latest: dict[Call, DagRun] = {}
+        """The latest run of each call, as long as it is in `by_name`."""
         self._table = table
         self._holds = holds
         self._rules = rules
@@ -71,9 +71,7 @@ class DagRuns:
 
     def _add(self, call: Call, plan: Plan, serial: int) -> DagRun:
         run = DagRun(call, plan, serial)
-        self.by_name[run.name] = run
-        if call.header.is_ruled:
-            self.ruled[call] = run
+        self.by_name[run.name] = self.latest[call] = run
         self._rules.linger(call)
         return run
 
@@ -92,7 +90,7 @@ class DagRuns:
     def remove(self, run: DagRun, now: float) -> None:
         """Forget a run whose steps have all ended."""
         del self.by_name[run.name]
-        if self.ruled.get(run.call) is run:
-            del self.ruled[run.call]
+        if self.latest.get(run.call) is run:
+            del self.latest[run.call]
         self._holds.release(run.steps.values(), Holder.DAG, now)
         self._rules.stop_lingering(run.call, now)

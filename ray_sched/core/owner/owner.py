@@ -233,6 +233,10 @@ class CallOwner:
         self._accepting.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
+    def deepen(self, call: Call, depth: int) -> None:
+        """Note that a function waits for a call that it has not made. See `Admission.deepen`."""
+        self._admission.deepen(call, depth)
+
     def stop_awaiting_arguments(self, call: Call, now: float) -> None:
         """Fail a call that waits for its large arguments, or whose step does, if its client has departed."""
         for each in self.dag_runs.steps_of(call) or [call]:

@@ -104,7 +104,7 @@ class Lock:
 
     def __init__(self) -> None:
         self.calls: OrderedDict[Call, int] = OrderedDict()
-        """The calls in the lock, in order, each with the depth that it had when it joined."""
+        """The calls in the lock, in order, each with its depth."""
         self.depths: Counter[int] | None = None
         """How many of the calls have each depth above 0."""
         self.holder: Call | None = None
@@ -201,12 +201,25 @@ class Rules:
         self._on_resized(name, len(lock.calls) - 1, len(lock.calls))
         if call.latest_event == REMAKE:  # later calls of the lock may need its result
             lock.calls.move_to_end(call, last=False)
-        if depth:
+        self._count_depth(call, lock)
+
+    def on_deepened(self, call: Call) -> None:
+        """Pass a call's new depth on to the calls for whose lock or limit it waits."""
+        if (lock := self.locks.get(call.header.lock)) is not None and call in lock.calls:
+            if lock.calls[call] and lock.depths:
+                lock.depths -= Counter({lock.calls[call]: 1})
+            lock.calls[call] = call.header.depth
+            self._count_depth(call, lock)
+        if (limit := self.limits.get(call.header.limit)) is not None and call in limit.waiting:
+            self._queue_for_limit(call, call.header.depth)
+
+    def _count_depth(self, call: Call, lock: Lock) -> None:
+        if depth := call.header.depth:
             lock.depths = lock.depths or Counter()
             lock.depths[depth] += 1
             if lock.holder is not None:
                 self._deepen_holders([lock.holder], depth)
-            self._due_locks[name] = None
+            self._due_locks[call.header.lock] = None
 
     def _check_inputs(
         self, call: Call, ahead: Iterable[Call], inputs_of: Callable[[Call], Iterable[Call]]
@@ -303,12 +316,15 @@ class Rules:
     def _next_of(self, name: str) -> Call | None:
         """Return a lock's next call. If the call has a limit, queue it for that limit and return None."""
         lock = self.locks.get(name)
-        if lock is None or lock.holder is not None or (call := lock.first) not in self.waiting:
+        if lock is None or lock.holder is not None:
             return None
+        call = lock.first
         depth = max([call.header.depth, *(lock.depths or ())])
         is_deeper = depth > call.header.depth
         if is_deeper:
             self._deepen(call, depth)
+        if call not in self.waiting:  # it waits for its inputs, or for its next attempt
+            return None
         if not call.header.limit:
             return call
         if is_deeper or call not in self.limits[call.header.limit].waiting:

@@ -225,6 +225,37 @@ def test_so_do_the_functions_of_a_dag(rule, first_function):
     assert (functions([run]), run.header.depth) == (["b" if first_function == "has ended" else "a"], 1)
 
 
+def test_so_do_the_inputs_of_the_first_call_of_a_lock():
+    group = Group(1)
+    group.call(id="waiting function")
+    assert not group.call(id="before") and not group.call(id="first input")
+    group.owner.submit(header(), ["second input"], [b""], group.now, inputs=[["first input"]])
+    group.owner.submit(header(lock="x"), ["outside"], [b""], group.now, inputs=[["second input"]])
+    assert not group.call(id="nested", depth=1, lock="x")
+    (run,) = group.report(0, least_depth=1, open=0)
+    assert (run.id, run.header.depth) == ("first input", 1)
+
+
+@pytest.mark.parametrize("rule", [{}, {"lock": "x"}, {"limit": "api"}, {"lock": "y", "limit": "api"}])
+def test_so_does_a_call_that_a_nested_one_joins_and_the_call_ahead_of_it(rule):
+    group = limited(1, concurrency=1)
+    group.call(id="waiting function")
+    assert not group.call(id="before") and not group.call(id="ahead", lock="x", limit="api")
+    assert not group.call(id="outside", key="k", **rule)
+    assert not group.call(id="nested", depth=1, key="k")
+    (run,) = group.report(0, least_depth=1, open=0)
+    assert (run.id, run.header.depth) == ("ahead" if rule else "outside", 1)
+
+
+def test_so_does_a_joined_call_that_its_executor_returns():
+    group = Group(1)
+    (run,) = group.call(id="outside", key="k")
+    assert not group.call(id="nested", depth=1, key="k")
+    group.nodes[0].outcomes.end(run, pb.Outcome(kind=pb.Outcome.RETURNED))
+    (run,) = group.report(0, least_depth=1, open=0)
+    assert (run.id, run.header.depth) == ("outside", 1)
+
+
 def test_a_call_fails_at_once_if_its_input_would_come_after_it():
     group = Group(1)
     group.call(id="tomorrow", lock="x", detached=True, delay_s=86_400)
