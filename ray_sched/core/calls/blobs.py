@@ -427,7 +427,7 @@ class Blobs:
         for each in kept:
             self._on_kept(ip, each, now)
         there = [each for each in sessions if each.address[0] == ip] if names else []
-        running = {f"{each.id:x}-{run:x}" for each in there for run in each.calls}
+        running = {f"{each.id:x}-{run:x}" for each in there for run in each.open_runs()}
         for name in names:
             if (blob := self._by_name.get(name)) is not None:
                 self.copy_to(blob, ip, now)

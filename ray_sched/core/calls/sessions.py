@@ -69,6 +69,11 @@ class ExecutorSession:
         self.gone_at = math.inf
         """When the executor counts as gone. It is finite only while a successor is awaited."""
 
+    def open_runs(self) -> Iterator[int]:
+        """Yield the numbers of the runs without an outcome. Each item of a block has one."""
+        for first, call in self.calls.items():
+            yield from range(first, first + call.count)
+
 
 class SessionNews(NamedTuple):
     """What a status says about sessions."""

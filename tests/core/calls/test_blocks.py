@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.rules import LimitSettings
@@ -70,6 +71,15 @@ def test_the_run_time_decides_how_many_items_an_executor_gets(run_us: int | None
     assert group.dispatcher.waiting.count == 1000 - 2 * size and len(group.calls) < 15
     run_all(group)
     assert {position: loads(each) for position, each in answers(group).items()} == {n: n for n in range(1000)}
+
+
+def test_the_large_result_of_an_item_stays_if_it_is_listed_before_its_outcome() -> None:
+    group = Group(1)
+    runs = send(group, 40)
+    session, after = runs[0].owner.session, runs[-1].number + 1
+    names = [blob_name("ingress", session, number) for number in range(runs[0].number, after + 1)]
+    group.report(0, blobs=names)
+    assert [name for orders in group.nodes[0].orders for name in orders.remove] == names[-1:]
 
 
 def test_the_end_of_a_map_is_spread_over_all_executors() -> None:
