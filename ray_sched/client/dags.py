@@ -57,6 +57,9 @@ def _links_between(calls: list[tracing.TracedCall], function_of: dict[int, str])
 class _Registration:
     """Registers a DAG and its functions when it is called, and again before they expire."""
 
+    _pickled_fingerprint = ""
+    """A copy on an executor lacks the snapshot, and must share idempotency keys with the original."""
+
     def __init__(
         self, client: Session, function: Callable[..., Any], public_name: str | None, num_replicas: int
     ) -> None:
@@ -81,7 +84,9 @@ class _Registration:
     @property
     def fingerprint(self) -> str:
         """The hash of what the registered DAG does; "" if the DAG has a public name."""
-        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
+        if self._public_name is not None:
+            return ""
+        return self._pickled_fingerprint if self._snapshot is None else self._snapshot.fingerprint
 
     def register(self) -> None:
         """Register the DAG if that is due. Raises as `Client.register_dag` does."""
@@ -168,7 +173,8 @@ class _Registration:
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the DAG so that functions on executors can call it, but not register it."""
         self.register()
-        return {**vars(self), "function": None, "_lock": None, "_snapshot": None}
+        state = {**vars(self), "function": None, "_lock": None, "_snapshot": None}
+        return {**state, "_pickled_fingerprint": self.fingerprint} if self.fingerprint else state
 
 
 class RemoteDag(Generic[P, R]):

@@ -171,6 +171,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         delay = NameOfOthers("f.enqueue(3) makes a job")
         apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) makes a job with options")
 
+    _pickled_fingerprint = ""
+    """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
+
     def __init__(
         self,
         client: Session,
@@ -335,9 +338,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """Return the options with the registered handler, and with the fingerprint for an idempotency key."""
         if options.on_failure is not None:
             options = with_handler(self._client, options)
-        if options.key is None or not isinstance(self._name, Registration):
-            return options
-        return replace(options, fingerprint=self._name.fingerprint)
+        return options if options.key is None else replace(options, fingerprint=self._fingerprint())
+
+    def _fingerprint(self) -> str:
+        return self._name.fingerprint if isinstance(self._name, Registration) else self._pickled_fingerprint
 
     def _registered(self) -> str:
         """Make sure that the group has the function, and return its name."""
@@ -463,7 +467,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return [*signature.parameters][len(given) : len(bound.args)]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _remote_function, (self._client, self.name, self._consistency, self._options)
+        parts = _remote_function, (self._client, self.name, self._consistency, self._options)
+        fingerprint = self._fingerprint()
+        return (*parts, {"_pickled_fingerprint": fingerprint}) if fingerprint else parts
 
     def __repr__(self) -> str:
         name = self._name if isinstance(self._name, str) else qualified_name(self.function)

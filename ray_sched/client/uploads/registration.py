@@ -96,6 +96,8 @@ class Registration:
         self._large: list[Piece] = []
         self._calls_with_body = 0
         self._snapshot: Snapshot | None = None
+        self._building: Snapshot | None = None
+        """The next snapshot, while the function is pickled. A recursive one contains its own fingerprint."""
         self._renew_at = 0.0
         self._renewal = 0
         """`Renewals.number` when it was registered."""
@@ -160,7 +162,8 @@ class Registration:
     @property
     def fingerprint(self) -> str:
         """The hash of what the registered function does; "" if it has a public name."""
-        return "" if self._public_name is not None or self._snapshot is None else self._snapshot.fingerprint
+        snapshot = self._building or self._snapshot
+        return "" if self._public_name is not None or snapshot is None else snapshot.fingerprint
 
     def _is_current(self) -> bool:
         return self._snapshot is not None and self._snapshot.is_current()
@@ -170,13 +173,13 @@ class Registration:
         is_private = self._public_name is None
         may_split = is_private and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
-        self._is_pickling = True
+        self._is_pickling, self._building = True, snapshot
         try:
             message = build_function(
                 self._wrap(self.function), title, snapshot.captured, expires=is_private, large=large
             )
         finally:
-            self._is_pickling = False
+            self._is_pickling, self._building = False, None
         message.kind, self._large = self._kind, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         body = message.body
