@@ -173,6 +173,21 @@ def test_all_executors_can_wait_for_a_call_from_outside(client: Client, tmp_path
     assert [each.result(WAIT_S) for each in (*waiting, outside)] == [16] * 4
 
 
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
+def test_all_executors_can_wait_for_jobs_that_they_retry(client: Client, tmp_path: Path) -> None:
+    def repair(folder: str, name: str, job: str) -> Any:
+        hold(folder, name)
+        return ray_sched.connect().retry(job).result(WAIT_S)
+
+    read = client.function(lambda folder: Path(folder, "go").read_text())
+    jobs = {name: read.enqueue(str(tmp_path)) for name in "abc"}
+    assert all(isinstance(job.exception(WAIT_S), FileNotFoundError) for job in jobs.values())
+    waiting = [client.submit(repair, str(tmp_path), name, job.id) for name, job in jobs.items()]
+    eventually(lambda: len([*tmp_path.iterdir()]) == 3, "all executors are taken")
+    (tmp_path / "go").touch()
+    assert [each.result(WAIT_S) for each in waiting] == [""] * 3
+
+
 def test_a_function_makes_room_while_its_own_event_loop_reads_a_stream(client: Client) -> None:
     @client.function
     def levels(depth: int) -> Any:
@@ -195,6 +210,28 @@ def test_a_key_of_a_named_function_holds_when_its_values_change(client: Client, 
 
     assert [charged(1, "charge"), charged(2, "charge")] == [1, 1]
     assert [charged(1, None), charged(2, None)] == [1, 2]
+
+
+@pytest.mark.parametrize("kind", ["function", "recursive", "dag"])
+def test_a_key_holds_between_a_program_and_its_functions(client: Client, tmp_path: Path, kind: str) -> None:
+    @client.function
+    def charge(folder: str) -> None:
+        Path(folder, uuid.uuid4().hex).touch()
+
+    @client.function
+    def recursive(folder: str) -> Any:
+        Path(folder, uuid.uuid4().hex).touch()
+        return recursive.options(key=folder)(folder).id if len(os.listdir(folder)) < 2 else None
+
+    @client.dag
+    def dag(folder: str) -> Any:
+        return charge(folder)
+
+    remote = {"function": charge, "recursive": recursive, "dag": dag}[kind]
+    folder = str(tmp_path)
+    remote.options(key=folder)(folder).result(WAIT_S)
+    client.submit(lambda: remote.options(key=folder)(folder).result(WAIT_S)).result(WAIT_S)
+    assert len(os.listdir(folder)) == 1
 
 
 def test_functions_call_themselves_and_others(client: Client) -> None:

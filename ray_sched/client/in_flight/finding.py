@@ -67,8 +67,8 @@ class Finder:
 
         Raises KeyMissingError, TimedOutError, KvsError.
         """
-        if not ended_only and (function := nesting.current()) is not None:
-            self._channel.deepen(name, function.depth + 1)
+        if not ended_only:
+            self._deepen(name)
         if not ended_only and (own := self._own(name)) is not None:
             return own
         self._channel.confirm()  # results that this client has got are no longer in the table then
@@ -92,6 +92,11 @@ class Finder:
         if state == DONE and not self._connection.is_in_callback():
             future.done(timeout_s)
         return future
+
+    def _deepen(self, name: str) -> None:
+        """If a function gets the future of a call that it has not made, let that call count as nested."""
+        if (function := nesting.current()) is not None:
+            self._channel.deepen(name, function.depth + 1)
 
     def _own(self, name: str) -> Future[Any] | None:
         call_of(name, self._table)
@@ -123,6 +128,8 @@ class Finder:
 
         If this client has made the job, `made` is a moment before it was sent.
         """
+        if made is None:
+            self._deepen(id)
         future: JobFuture[Any] = JobFuture(what, id, None, *self._futures.links)
         future.defer(partial(self._watch, timeout_s, check, made), partial(self._ending_s, timeout_s))
         return future

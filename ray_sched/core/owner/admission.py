@@ -6,7 +6,6 @@ A call for which a more deeply nested one waits gets the same depth: see `Admiss
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Sequence
 
 from ray_sched.config import Config
@@ -65,8 +64,11 @@ class Admission:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
-        self._too_shallow: OrderedDict[Call, int] = OrderedDict()
-        """The calls for which a more deeply nested one waits, each with the depth that it needs."""
+        self._too_shallow: dict[Call, int] = {}
+        """The calls for which a more deeply nested one waits, each with the depth that it needs.
+
+        The last entry is next. So the inputs of a pipeline return to their queue in the order of their use.
+        """
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
@@ -175,10 +177,12 @@ class Admission:
         for call in self._rules.grant(now):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
             self.place(call, now)
-        for call, depth in self._rules.take_too_shallow():
+        for call, depth in reversed([*self._rules.take_too_shallow()]):
             self.deepen(call, depth)
-        for _ in range(min(len(self._too_shallow), SLICE)):
-            self._set_depth(*self._too_shallow.popitem(last=False), now)
+        left = SLICE
+        while left and self._too_shallow:
+            self._set_depth(*self._too_shallow.popitem(), now)
+            left -= 1
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
         """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
@@ -206,13 +210,14 @@ class Admission:
             self._too_shallow[call] = max(depth, self._too_shallow.get(call, 0))
 
     def _deepen_inputs(self, call: Call, depth: int) -> None:
-        for each in self._inputs.of.get(call, ()) if depth else ():
+        inputs = self._inputs.of.get(call, ()) if depth else ()
+        for each in sorted(reversed(inputs), key=lambda each: bool(each.inputs)):  # depth first
             self.deepen(each, depth)
 
     def _set_depth(self, call: Call, depth: int, now: float) -> None:
         if (run := self._dag_runs.latest.get(call)) is not None:  # it may outlast its call
             run.depth = max(run.depth, depth)
-            for step in run.steps.values():
+            for step in reversed(run.steps.values()):
                 self.deepen(step, depth)
         # An executor may return a call that it has.
         if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:

@@ -247,6 +247,21 @@ def test_so_does_a_call_that_a_nested_one_joins_and_the_call_ahead_of_it(rule):
     assert (run.id, run.header.depth) == ("ahead" if rule else "outside", 1)
 
 
+def test_the_parts_of_a_fold_keep_their_order_when_a_nested_call_waits_for_it():
+    group, before = Group(1), []
+    group.call(id="waiting function")
+    assert not group.call(id="before")
+    for number in range(4):
+        assert not group.call(id=f"part {number}")
+        inputs = [f"part {number}", *before]
+        group.owner.submit(header(name="add"), [f"sum {number}"], [b""], group.now, inputs=[inputs])
+        before = [f"sum {number}"]
+    group.owner.deepen(group.calls["sum 3"], 1)
+    group.flush()
+    sent = [ids(group.report(0, least_depth=1, open=0)) for _ in range(4)]
+    assert sent == [[f"part {number}"] for number in range(4)]
+
+
 def test_so_does_a_joined_call_that_its_executor_returns():
     group = Group(1)
     (run,) = group.call(id="outside", key="k")
