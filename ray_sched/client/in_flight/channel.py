@@ -130,8 +130,9 @@ class Channel:
         self._ask(pb.Lookup(names=names), on_reply)
 
     def deepen(self, name: str, depth: int) -> None:
-        """Say that a function may wait for a call that it has not made. Raises NotRunningError."""
-        self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
+        """Say that a function may wait for a call that it has not made."""
+        with contextlib.suppress(NotRunningError):
+            self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
 
     def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
         parts = [lookup.SerializeToString(), LOOKUP]
