@@ -132,8 +132,11 @@ class CallTable:
 
         The executor does not keep them.
         """
-        self.changed: dict[Call, None] = {}
-        """The calls with `is_kept` that were added or have changed. The ledger empties this."""
+        self.changed: dict[Call, bool] = {}
+        """The calls with `is_kept` that were added or have changed. The ledger empties this.
+
+        The value is False if a call was only rewritten, and so has its earlier state.
+        """
         self.with_files: dict[Call, None] = {}
         """The calls that have got or lost large arguments. `GivenValues` empties this."""
         self.ended = 0
@@ -152,7 +155,7 @@ class CallTable:
         self.calls.update(zip(ids, calls, strict=True))
         self.records.append((ADD, ids, now, header.raw, arguments))
         if header.is_kept and self._has_ledger:
-            self.changed.update(dict.fromkeys(calls))
+            self.changed.update(dict.fromkeys(calls, True))
         if header.has_files:
             self.with_files.update(dict.fromkeys(calls))
         if header.is_of_map:
@@ -294,13 +297,13 @@ class CallTable:
 
     def _tell_others(self, call: Call, event: str, now: float) -> None:
         if event not in (FORGET, SHELVE):
-            self._note_change(call)
+            self._note_change(call, is_transition=True)
         if call.header.is_ruled:
             self._on_ruled(call, now)
 
-    def _note_change(self, call: Call) -> None:
+    def _note_change(self, call: Call, *, is_transition: bool) -> None:
         if self._has_ledger and call.header.is_kept:
-            self.changed[call] = None
+            self.changed[call] = is_transition or self.changed.get(call, False)
 
     def _note_files(self, call: Call) -> None:
         if call.header.has_files:
@@ -312,7 +315,7 @@ class CallTable:
         call.header, call.arguments = header, arguments
         self._note_files(call)
         self.records.append((REWRITE, [call.id], now, header.raw, arguments))
-        self._note_change(call)
+        self._note_change(call, is_transition=False)
 
     # --- the journal ---
 

@@ -128,9 +128,9 @@ class Ledger:
     def note_changes(self, now: float) -> None:
         """Process the table's transitions. Call this before their effects are carried out."""
         changed, owner = self._table.changed, self.owner
-        for call in changed:
-            state = call.state
-            if isinstance(state, Sent) and call.latest_event == SEND and owner.mode.is_durable:
+        for call, has_new_state in changed.items():
+            state, is_new_run = call.state, has_new_state and call.latest_event == SEND
+            if isinstance(state, Sent) and is_new_run and owner.mode.is_durable:
                 self._gated[call] = self.gates[state.executor] = self.number
             if not call.header.is_step:
                 self._note(call, now)
@@ -539,7 +539,7 @@ class Ledger:
                     self._new.add(call)
                     self.unconfirmed.add(call)
                 if row is None or not is_as_accepted(call, row):
-                    changed[call] = None
+                    changed[call] = True
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
             # ended inputs may have been dropped above, and are now only rows

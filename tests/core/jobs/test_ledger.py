@@ -94,6 +94,20 @@ def test_a_full_disk_refuses_new_jobs_and_loses_none(head: Head) -> None:
     assert head.submit("new", key="k") == head.finish() == "new"
 
 
+@pytest.mark.parametrize("change", ["a job joins it", "a function waits for it"])
+def test_a_running_call_is_not_sent_again_if_its_changed_row_is_not_written(head: Head, change: str) -> None:
+    head.submit("a", key="k", **PLAIN)
+    head.is_disk_full = True
+    if change == "a job joins it":
+        head.owner.submit(header(detached=True, key="k"), ["b"], [b""], head.now)
+    else:
+        head.owner.deepen(head.calls["a"], 1)
+    head.later(1)
+    head.is_disk_full = False
+    head.later(5)
+    assert head.finish_all() == ["a"] and len(head.runs) == 1
+
+
 @pytest.mark.parametrize("result_key", ["", "out"])
 def test_a_job_that_is_refused_after_a_restart_gets_its_error(head: Head, result_key: str) -> None:
     head.owner.submit(header(detached=True, result_key=result_key), ["a"], [b""], head.now)
