@@ -37,6 +37,8 @@ SMALL_BYTES = 2**28
 """An executor that uses less is not the cause."""
 END_S = 10.0
 """The longest time that the kernel needs to free the memory of a killed process."""
+DYING_S = 1.0
+"""The kernel counts a kill before its process has ended. An executor that ends within this time is meant."""
 RESTART_S = 5.0
 
 ControlGroup = tuple[str, ...]
@@ -84,6 +86,7 @@ class Guard:
         self._used: dict[str, int] = {}
         """By file: how much each executor of this control group used at the last check."""
         self._kernel_kills = _kernel_kills()
+        self._awaits_end_until = 0.0
         self._rays_part = 0.0
         if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
             threshold = os.environ.get("RAY_memory_usage_threshold") or RAY_THRESHOLD  # noqa: SIM112
@@ -131,6 +134,9 @@ class Guard:
                         ended.append(path)
         kills = _kernel_kills()
         if kills > self._kernel_kills:
+            self._awaits_end_until = time.monotonic() + DYING_S
+        if ended and time.monotonic() < self._awaits_end_until:
+            self._awaits_end_until = 0.0
             for path in ended:
                 _note(path, self._used[path], self.room().total)
         self._kernel_kills = kills

@@ -131,6 +131,7 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
     monkeypatch.setattr(memory_guard, "_kernel_kills", lambda: kills[0])
     monkeypatch.setattr(Guard, "room", lambda guard: Room(-1, 2 * GIB) if path.exists() else Room(0, 0))
     monkeypatch.setattr(memory_guard, "LONGEST_PAUSE_S", 0.01)
+    monkeypatch.setattr(memory_guard, "DYING_S", WAIT_S)
     with subprocess.Popen([sys.executable, "-c", EXECUTOR, path], stdin=PIPE, stdout=PIPE) as executor:
         assert executor.stdout is not None and executor.stdout.readline() == b"\n"
         guard = Thread(target=Guard(os.fspath(tmp_path)).run)
@@ -138,6 +139,7 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
         guard.join(0.2)
         assert guard.is_alive() and executor.poll() is None
         kills[0] += 1
+        guard.join(0.2)  # the kernel counts the kill before the process has ended
         executor.kill()
     guard.join(WAIT_S)
     assert re.search(r"memory ran out: its executor used 0\.\d GB of 2\.1 GB$", path.read_text())
