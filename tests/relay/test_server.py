@@ -118,8 +118,8 @@ def test_a_restarted_relay_receives_results_at_the_same_address(
 ) -> None:
     client.request(ports.LIST, [b"first"], "request", WAIT_S)
     results, address = results_of(client), client.reply_to
-    executor.connect(address)
     relay.stop(WAIT_S)
+    executor.connect(address)  # an earlier connection could lose the message before it sees its end
     executor.send_multipart([b"call", b"result"])
     again = Relay(CONFIG)
     again.start()
