@@ -282,7 +282,7 @@ class CallRequests:
             elif (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
                 states[name] = owner.dag_runs.phase_of(call)
                 if lookup.depth:
-                    owner.deepen(owner.alone(call, name, now), lookup.depth)
+                    owner.depths.require(owner.alone(call, name, now), lookup.depth)
                 if call.work is not None:
                     work[name] = call.work
                 if lookup.caller:

@@ -25,6 +25,7 @@ from ray_sched.core.owner.given import GivenValues, given_in
 from ray_sched.core.owner.mode import STOPS, GroupMode
 from ray_sched.core.owner.option_checks import limits_in
 from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.placement.rules import Rules
 from ray_sched.errors import (
@@ -109,6 +110,7 @@ class Accepting:
         attempts: Attempts,
         admission: Admission,
         given: GivenValues,
+        depths: Depths,
     ) -> None:
         self._limits = QueueLimits(config, dispatcher, inputs, rules)
         self._mode = mode
@@ -125,6 +127,7 @@ class Accepting:
         self._attempts = attempts
         self._admission = admission
         self._given = given
+        self._depths = depths
 
     def submit(
         self,
@@ -262,7 +265,7 @@ class Accepting:
             self._make_job(holder, header, arguments, now)
         if header.has_files:
             self._given.free_unless_held(header, arguments, holder, now)
-        self._admission.deepen(holder, header.depth)
+        self._depths.require(holder, header.depth)
         if header.reply_to:
             self._results.watch(holder, (header.caller, header.reply_to), id, now)
         return True

@@ -1,6 +1,6 @@
 """The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit.
 
-A call for which a more deeply nested one waits gets the same depth: see `Admission.deepen`.
+A call for which a more deeply nested one waits gets the same depth: see `placement/depths.py`.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
 from ray_sched.core.owner.dispatch.pacing import Pacing
 from ray_sched.core.owner.mode import STORE_PAUSE_S, GroupMode
 from ray_sched.core.owner.pauses import Pauses
+from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE
 from ray_sched.errors import BadMessageError, RaySchedError
@@ -48,6 +49,7 @@ class Admission:
         inputs: Inputs,
         pacing: Pacing,
         rules: Rules,
+        depths: Depths,
         dag_runs: DagRuns,
         dispatcher: Dispatcher,
         attempts: Attempts,
@@ -60,15 +62,11 @@ class Admission:
         self._inputs = inputs
         self._pacing = pacing
         self._rules = rules
+        self._depths = depths
         self._dag_runs = dag_runs
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
-        self._too_shallow: dict[Call, int] = {}
-        """The calls for which a more deeply nested one waits, each with the depth that it needs.
-
-        The last entry is next. So the inputs of a pipeline return to their queue in the order of their use.
-        """
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
@@ -157,7 +155,7 @@ class Admission:
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if self._inputs.is_due or self._too_shallow:
+        if self._inputs.is_due or self._depths.is_due:
             return -math.inf
         if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at
@@ -177,12 +175,8 @@ class Admission:
         for call in self._rules.grant(now):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
             self.place(call, now)
-        for call, depth in reversed([*self._rules.take_too_shallow()]):
-            self.deepen(call, depth)
-        left = SLICE
-        while left and self._too_shallow:
-            self._set_depth(*self._too_shallow.popitem(), now)
-            left -= 1
+        for call, depth in self._depths.take(SLICE):
+            self._set_depth(call, depth, now)
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
         """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
@@ -200,25 +194,16 @@ class Admission:
 
     # --- calls for which nested ones wait ---
 
-    def deepen(self, call: Call, depth: int) -> None:
-        """Note that a call of this depth waits for `call`, which then gets the same depth.
-
-        Otherwise it would find no executor while all functions wait. It passes the depth on to the calls for
-        which it waits itself.
-        """
-        if depth > call.header.depth:
-            self._too_shallow[call] = max(depth, self._too_shallow.get(call, 0))
-
     def _deepen_inputs(self, call: Call, depth: int) -> None:
         inputs = self._inputs.of.get(call, ()) if depth else ()
         for each in sorted(reversed(inputs), key=lambda each: bool(each.inputs)):  # depth first
-            self.deepen(each, depth)
+            self._depths.require(each, depth)
 
     def _set_depth(self, call: Call, depth: int, now: float) -> None:
         if (run := self._dag_runs.latest.get(call)) is not None:  # it may outlast its call
             run.depth = max(run.depth, depth)
             for step in reversed(run.steps.values()):
-                self.deepen(step, depth)
+                self._depths.require(step, depth)
         # An executor may return a call that it has.
         if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:
             self.rewrite(call, call.header.with_depth(depth), call.arguments, now)

@@ -39,6 +39,7 @@ from ray_sched.core.owner.restoring import Restoring
 from ray_sched.core.owner.steps import StepEnds
 from ray_sched.core.owner.stopping import Stopping
 from ray_sched.core.owner.storing import Storing
+from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules, Start
@@ -78,7 +79,8 @@ class CallOwner:
         self.deployed_options: Mapping[str, bytes] = {}
         """The serialized `CallOptions` of each deployed function: see `Update.options`."""
         self.effects = effects = Effects()
-        self.rules = rules = Rules()
+        self.depths = depths = Depths()
+        self.rules = rules = Rules(depths)
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
         self.sessions = sessions = Sessions(config, effects, unix_offset_s)
         self.blobs = blobs = Blobs(config, table, sessions, effects)
@@ -103,12 +105,13 @@ class CallOwner:
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitting
         )
         self._admission = admission = Admission(
-            config, mode, table, pauses, inputs, pacing, rules, dag_runs, dispatcher, attempts, cancellations
-        )
+            config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
+            cancellations,
+        )  # fmt: skip
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
         self._accepting = Accepting(
             config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
-            attempts, admission, given,
+            attempts, admission, given, depths,
         )  # fmt: skip
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts,
@@ -232,10 +235,6 @@ class CallOwner:
         """
         self._accepting.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
-
-    def deepen(self, call: Call, depth: int) -> None:
-        """Note that a function waits for a call that it has not made. See `Admission.deepen`."""
-        self._admission.deepen(call, depth)
 
     def stop_awaiting_arguments(self, call: Call, now: float) -> None:
         """Fail a call that waits for its large arguments, or whose step does, if its client has departed."""

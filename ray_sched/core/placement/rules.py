@@ -38,6 +38,7 @@ from ray_sched.core.calls.states import (
     RunsSteps,
     Sent,
 )
+from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.slices import SLICE
 from ray_sched.core.sorted_items import SortedItems
@@ -119,7 +120,7 @@ class Lock:
 class Rules:
     """All limits and locks. The table calls `on_changed`. This class makes no transitions itself."""
 
-    def __init__(self) -> None:
+    def __init__(self, depths: Depths) -> None:
         self.limits: dict[str, NamedLimit] = {}
         self.locks: dict[str, Lock] = {}
         self.waiting: dict[Call, int] = {}
@@ -131,7 +132,7 @@ class Rules:
         """The starts that are not on the disk yet. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
         """The locks that have several calls, as pairs: the negated number of calls, and the name."""
-        self._too_shallow: dict[Call, int] = {}
+        self._depths = depths
         self._due_locks: dict[str, None] = {}
         self._due_limits: dict[NamedLimit, None] = {}
         self._timers: list[tuple[float, int, NamedLimit]] = []
@@ -140,8 +141,8 @@ class Rules:
 
     @property
     def due_at(self) -> float:
-        """When `grant` or `take_too_shallow` has something to do."""
-        if self._due_locks or self._due_limits or self._too_shallow:
+        """When `grant` has something to do."""
+        if self._due_locks or self._due_limits:
             return -math.inf
         return self._timers[0][0] if self._timers else math.inf
 
@@ -281,16 +282,8 @@ class Rules:
         """Deepen the holders that need an executor. A DAG does so while it lingers, for its steps."""
         waiting = [each for each in holders if isinstance(each.state, Queued) or each in self._lingering]
         shallow = [each for each in waiting if each.header.depth < depth]
-        for call in sorted(shallow, key=lambda call: (call.came_at, call.id)):
-            self._deepen(call, depth)
-
-    def _deepen(self, call: Call, depth: int) -> None:
-        self._too_shallow[call] = max(depth, self._too_shallow.get(call, 0))
-
-    def take_too_shallow(self) -> Iterable[tuple[Call, int]]:
-        """Return the calls that need a greater depth, each with that depth."""
-        calls, self._too_shallow = self._too_shallow, {}
-        return calls.items()
+        for call in sorted(shallow, key=lambda call: (call.came_at, call.id), reverse=True):
+            self._depths.require(call, depth)
 
     def grant(self, now: float) -> Iterator[Call]:
         """Yield a slice of the calls that take their locks and limits. The caller releases each at once."""
@@ -322,7 +315,7 @@ class Rules:
         depth = max([call.header.depth, *(lock.depths or ())])
         is_deeper = depth > call.header.depth
         if is_deeper:
-            self._deepen(call, depth)
+            self._depths.require(call, depth)
         if call not in self.waiting:  # it waits for its inputs, or for its next attempt
             return None
         if not call.header.limit:

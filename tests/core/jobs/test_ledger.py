@@ -101,7 +101,7 @@ def test_a_running_call_is_not_sent_again_if_its_changed_row_is_not_written(head
     if change == "a job joins it":
         head.owner.submit(header(detached=True, key="k"), ["b"], [b""], head.now)
     else:
-        head.owner.deepen(head.calls["a"], 1)
+        head.owner.depths.require(head.calls["a"], 1)
     head.later(1)
     head.is_disk_full = False
     head.later(5)

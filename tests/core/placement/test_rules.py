@@ -256,7 +256,7 @@ def test_the_parts_of_a_fold_keep_their_order_when_a_nested_call_waits_for_it():
         inputs = [f"part {number}", *before]
         group.owner.submit(header(name="add"), [f"sum {number}"], [b""], group.now, inputs=[inputs])
         before = [f"sum {number}"]
-    group.owner.deepen(group.calls["sum 3"], 1)
+    group.owner.depths.require(group.calls["sum 3"], 1)
     group.flush()
     sent = [ids(group.report(0, least_depth=1, open=0)) for _ in range(4)]
     assert sent == [[f"part {number}"] for number in range(4)]
