@@ -415,18 +415,11 @@ class Blobs:
             has_reported = machine.sessions.pop(session, None) is not None
             machine.until = now + AWAY_S if has_reported else max(machine.until, now + AWAY_S)
 
-    def on_listed(
-        self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], sessions: Iterable[ExecutorSession],
-        now: float,
-    ) -> None:  # fmt: skip
-        """Process an executor's list of the blobs on its machine.
-
-        `sessions` includes executors that have not reported since a restart, because their runs may have made
-        blobs.
-        """
+    def on_listed(self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], now: float) -> None:
+        """Process an executor's list of the blobs on its machine."""
         for each in kept:
             self._on_kept(ip, each, now)
-        there = [each for each in sessions if each.address[0] == ip] if names else []
+        there = self._sessions_on(ip) if names else []
         running = {f"{each.id:x}-{run:x}" for each in there for run in each.open_runs()}
         for name in names:
             if (blob := self._by_name.get(name)) is not None:
@@ -476,9 +469,9 @@ class Blobs:
     def _machine(self, ip: str, now: float) -> Machine:
         return self.machines.get(ip) or self.machines.setdefault(ip, Machine(now + self._executor_timeout_s))
 
-    def _has_executor(self, ip: str) -> bool:
-        """Return whether a machine has an executor, even one that is too busy to report after a restart."""
-        return any(address[0] == ip for address in self._sessions.by_address)
+    def _sessions_on(self, ip: str) -> list[ExecutorSession]:
+        """Return a machine's executors, including those that have not reported since a restart."""
+        return [each for each in self._sessions.by_address.values() if each.address[0] == ip]
 
     def tick(self, now: float) -> None:
         self._expire(now)
@@ -487,7 +480,7 @@ class Blobs:
         elif now - self._had_blobs_at >= MAKERS_S:
             self._makers.clear()
         for ip, machine in [*self.machines.items()]:
-            if not machine.sessions and now >= machine.until and not self._has_executor(ip):
+            if not machine.sessions and now >= machine.until and not self._sessions_on(ip):
                 for blob in [*machine.blobs]:
                     self._lose(blob, ip)
                 del self.machines[ip]

@@ -271,8 +271,7 @@ class CallOwner:
         self._reports.on_status(address, status, now)
         self._pass_on(now)
         if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
-            sessions = self.sessions.by_address.values()
-            self.blobs.on_listed(address[0], status.blobs, status.kept, sessions, now)
+            self.blobs.on_listed(address[0], status.blobs, status.kept, now)
             self._pass_on(now)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:

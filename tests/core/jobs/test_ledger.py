@@ -365,7 +365,7 @@ def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
     head.later(1)
     blobs = head.owner.blobs
     assert blobs.is_keeping(blobs.of[head.calls["plain"]])
-    blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], [], head.now)
+    blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], head.now)
     head.later(1)
     head.lose_power(HOUR)
     key = answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key
@@ -385,7 +385,7 @@ def test_a_job_that_fails_before_its_large_input_is_stored_can_be_run_again(
     head.later(1)
     head.fail()
     head.later(1)
-    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], [], head.now)
+    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], head.now)
     head.later(2)
     assert "plain" not in head.calls and head.retry("job").ids
     assert answer_forms.blob_in(inputs_of_last_run(head)["plain"]).key == BLOBS + "large"
