@@ -19,7 +19,7 @@ from typing import Any, Final
 log = logging.getLogger(__name__)
 
 DEFAULT_GROUP: Final = ""
-"""Our name for the concurrency group of the methods that name none."""
+"""Our name for the default concurrency group."""
 
 _CONSTANTS: Final = {
     "ENABLE_RAY_CLUSTER": "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER",

@@ -4,8 +4,8 @@ The Ingress forwards the requests of clients to it (`request_function` etc.). `c
 waits in the caller's thread. Python programs can also call the actor through its handle: see
 `handle_methods.py`.
 
-Those methods make it an async actor. They have an event loop of their own, so a flood of them delays no
-other request. All other methods share the default loop, and requests wait in `Threads`.
+Those methods make it an async actor. They have an event loop of their own, so other requests do not queue
+behind them. All other methods share the default loop. Requests do their blocking work in `Threads`.
 
 Do not add a second concurrency group. In Ray 2.61, a group's thread that begins late runs the event loop of
 the next group, and its own group never answers.

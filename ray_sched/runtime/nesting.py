@@ -1,8 +1,8 @@
 """Calls that functions make: their depth, and making room on the executor while a function waits.
 
 A call from outside has depth 0. A call that a function makes is one deeper than the function's own call.
-While a function waits for a result, its executor runs only deeper calls. So every wait is for a deeper call,
-and the deepest call waits for no other: there is no deadlock.
+While a function waits for a result, its executor runs only deeper calls. So the deepest call always finds
+an executor. A call from outside for which a function waits becomes deeper: see `core/placement/depths.py`.
 """
 
 from __future__ import annotations

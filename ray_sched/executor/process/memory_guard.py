@@ -38,7 +38,7 @@ SMALL_BYTES = 2**28
 END_S = 10.0
 """The longest time that the kernel needs to free the memory of a killed process."""
 DYING_S = 1.0
-"""The kernel counts a kill before its process has ended. An executor that ends within this time is meant."""
+"""If an executor ends within this time after a kill by the kernel, it counts as the killed process."""
 RESTART_S = 5.0
 
 ControlGroup = tuple[str, ...]
