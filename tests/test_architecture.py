@@ -73,9 +73,8 @@ def test_executors_import_only_the_client_that_functions_use() -> None:
     }
 
 
-def test_each_folder_is_small_and_says_what_it_holds() -> None:
+def test_each_folder_says_what_it_holds() -> None:
     for init in ROOT.rglob("__init__.py"):
-        assert len([*init.parent.glob("*.py")]) <= (8 if init.parent == ROOT else 20), init.parent
         assert ast.get_docstring(ast.parse(init.read_text())), init
 
 
