@@ -75,7 +75,12 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
 
 
 @click.command()
-@click.argument("modules", metavar="MODULE...", nargs=-1, required=True)
+@click.argument("modules", metavar="[MODULE]...", nargs=-1)
+@click.option(
+    "--django",
+    metavar="SETTINGS",
+    help="Module with Django's settings. Without MODULE, the app has the tasks of all installed apps.",
+)
 @click.option("--app", metavar="NAME", help="Name of the app.  [default: the first module's top package]")
 @click.option(
     "--env",
@@ -132,6 +137,8 @@ def deploy(
     Run it in the project's folder. It returns when the new release serves. If that does not get ready, the
     command shows why and exits with 1, and the earlier release still serves.
     """
+    if not modules and not settings["django"]:
+        raise click.UsageError("name a MODULE, such as shop.tasks, or give --django SETTINGS")
     variables = _environment(env_file, env)
     with connect_to(host, keys) as client:
         release = client.deploy(*modules, env=variables, **settings)

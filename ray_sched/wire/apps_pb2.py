@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/apps.proto\x12\x0eray_sched.wire\"\x9a\x02\n\x0fReleaseSettings\x12\x0f\n\x07modules\x18\x01 \x03(\t\x12\r\n\x05setup\x18\x02 \x01(\t\x12\x35\n\x03\x65nv\x18\x03 \x03(\x0b\x32(.ray_sched.wire.ReleaseSettings.EnvEntry\x12\x0c\n\x04kind\x18\x04 \x01(\t\x12\x15\n\rmin_executors\x18\x05 \x01(\r\x12\x15\n\rmax_executors\x18\x06 \x01(\r\x12\x11\n\tmax_calls\x18\x07 \x01(\x04\x12\x12\n\nmax_memory\x18\x08 \x01(\x04\x12\x11\n\ttimeout_s\x18\t \x01(\x01\x12\x0e\n\x06\x61round\x18\n \x01(\t\x1a*\n\x08\x45nvEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x80\x01\n\x10\x44\x65ployedFunction\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\x0f\n\x07options\x18\x03 \x01(\x0c\x12\x12\n\nbatch_size\x18\x04 \x01(\r\x12\x14\n\x0c\x62\x61tch_wait_s\x18\x05 \x01(\x01\x12\x10\n\x08replicas\x18\x06 \x01(\r\"\xa8\x03\n\nAppRelease\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\x12/\n\x05state\x18\x03 \x01(\x0e\x32 .ray_sched.wire.AppRelease.State\x12\x31\n\x08settings\x18\x04 \x01(\x0b\x32\x1f.ray_sched.wire.ReleaseSettings\x12\r\n\x05\x66iles\x18\x05 \x01(\t\x12\x0f\n\x07request\x18\x06 \x01(\t\x12\x12\n\ncreated_at\x18\x07 \x01(\x01\x12\x10\n\x08previous\x18\x08 \x01(\r\x12\x0f\n\x07\x63opy_of\x18\t \x01(\r\x12\x33\n\tfunctions\x18\n \x03(\x0b\x32 .ray_sched.wire.DeployedFunction\x12\r\n\x05\x65rror\x18\x0b \x01(\t\x12\x12\n\nis_removed\x18\x0c \x01(\x08\x12\x11\n\texecutors\x18\r \x01(\r\x12\x0c\n\x04note\x18\x0e \x01(\t\"I\n\x05State\x12\x0c\n\x08STARTING\x10\x00\x12\x0b\n\x07SERVING\x10\x01\x12\x0c\n\x08\x44RAINING\x10\x02\x12\x0b\n\x07RETIRED\x10\x03\x12\n\n\x06\x46\x41ILED\x10\x04\";\n\x0b\x41ppReleases\x12,\n\x08releases\x18\x01 \x03(\x0b\x32\x1a.ray_sched.wire.AppRelease\"\xd6\x01\n\nAppRequest\x12\x31\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32!.ray_sched.wire.AppRequest.Action\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x31\n\x08settings\x18\x04 \x01(\x0b\x32\x1f.ray_sched.wire.ReleaseSettings\x12\x0e\n\x06number\x18\x05 \x01(\r\"8\n\x06\x41\x63tion\x12\x08\n\x04LIST\x10\x00\x12\n\n\x06\x44\x45PLOY\x10\x01\x12\x0c\n\x08ROLLBACK\x10\x02\x12\n\n\x06REMOVE\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/apps.proto\x12\x0eray_sched.wire\"\xaa\x02\n\x0fReleaseSettings\x12\x0f\n\x07modules\x18\x01 \x03(\t\x12\r\n\x05setup\x18\x02 \x01(\t\x12\x35\n\x03\x65nv\x18\x03 \x03(\x0b\x32(.ray_sched.wire.ReleaseSettings.EnvEntry\x12\x0c\n\x04kind\x18\x04 \x01(\t\x12\x15\n\rmin_executors\x18\x05 \x01(\r\x12\x15\n\rmax_executors\x18\x06 \x01(\r\x12\x11\n\tmax_calls\x18\x07 \x01(\x04\x12\x12\n\nmax_memory\x18\x08 \x01(\x04\x12\x11\n\ttimeout_s\x18\t \x01(\x01\x12\x0e\n\x06\x61round\x18\n \x01(\t\x12\x0e\n\x06\x64jango\x18\x64 \x01(\t\x1a*\n\x08\x45nvEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x80\x01\n\x10\x44\x65ployedFunction\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsignature\x18\x02 \x01(\t\x12\x0f\n\x07options\x18\x03 \x01(\x0c\x12\x12\n\nbatch_size\x18\x04 \x01(\r\x12\x14\n\x0c\x62\x61tch_wait_s\x18\x05 \x01(\x01\x12\x10\n\x08replicas\x18\x06 \x01(\r\"\xa8\x03\n\nAppRelease\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\x12/\n\x05state\x18\x03 \x01(\x0e\x32 .ray_sched.wire.AppRelease.State\x12\x31\n\x08settings\x18\x04 \x01(\x0b\x32\x1f.ray_sched.wire.ReleaseSettings\x12\r\n\x05\x66iles\x18\x05 \x01(\t\x12\x0f\n\x07request\x18\x06 \x01(\t\x12\x12\n\ncreated_at\x18\x07 \x01(\x01\x12\x10\n\x08previous\x18\x08 \x01(\r\x12\x0f\n\x07\x63opy_of\x18\t \x01(\r\x12\x33\n\tfunctions\x18\n \x03(\x0b\x32 .ray_sched.wire.DeployedFunction\x12\r\n\x05\x65rror\x18\x0b \x01(\t\x12\x12\n\nis_removed\x18\x0c \x01(\x08\x12\x11\n\texecutors\x18\r \x01(\r\x12\x0c\n\x04note\x18\x0e \x01(\t\"I\n\x05State\x12\x0c\n\x08STARTING\x10\x00\x12\x0b\n\x07SERVING\x10\x01\x12\x0c\n\x08\x44RAINING\x10\x02\x12\x0b\n\x07RETIRED\x10\x03\x12\n\n\x06\x46\x41ILED\x10\x04\";\n\x0b\x41ppReleases\x12,\n\x08releases\x18\x01 \x03(\x0b\x32\x1a.ray_sched.wire.AppRelease\"\xd6\x01\n\nAppRequest\x12\x31\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32!.ray_sched.wire.AppRequest.Action\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x31\n\x08settings\x18\x04 \x01(\x0b\x32\x1f.ray_sched.wire.ReleaseSettings\x12\x0e\n\x06number\x18\x05 \x01(\r\"8\n\x06\x41\x63tion\x12\x08\n\x04LIST\x10\x00\x12\n\n\x06\x44\x45PLOY\x10\x01\x12\x0c\n\x08ROLLBACK\x10\x02\x12\n\n\x06REMOVE\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,19 +24,19 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_RELEASESETTINGS_ENVENTRY']._options = None
   _globals['_RELEASESETTINGS_ENVENTRY']._serialized_options = b'8\001'
   _globals['_RELEASESETTINGS']._serialized_start=46
-  _globals['_RELEASESETTINGS']._serialized_end=328
-  _globals['_RELEASESETTINGS_ENVENTRY']._serialized_start=286
-  _globals['_RELEASESETTINGS_ENVENTRY']._serialized_end=328
-  _globals['_DEPLOYEDFUNCTION']._serialized_start=331
-  _globals['_DEPLOYEDFUNCTION']._serialized_end=459
-  _globals['_APPRELEASE']._serialized_start=462
-  _globals['_APPRELEASE']._serialized_end=886
-  _globals['_APPRELEASE_STATE']._serialized_start=813
-  _globals['_APPRELEASE_STATE']._serialized_end=886
-  _globals['_APPRELEASES']._serialized_start=888
-  _globals['_APPRELEASES']._serialized_end=947
-  _globals['_APPREQUEST']._serialized_start=950
-  _globals['_APPREQUEST']._serialized_end=1164
-  _globals['_APPREQUEST_ACTION']._serialized_start=1108
-  _globals['_APPREQUEST_ACTION']._serialized_end=1164
+  _globals['_RELEASESETTINGS']._serialized_end=344
+  _globals['_RELEASESETTINGS_ENVENTRY']._serialized_start=302
+  _globals['_RELEASESETTINGS_ENVENTRY']._serialized_end=344
+  _globals['_DEPLOYEDFUNCTION']._serialized_start=347
+  _globals['_DEPLOYEDFUNCTION']._serialized_end=475
+  _globals['_APPRELEASE']._serialized_start=478
+  _globals['_APPRELEASE']._serialized_end=902
+  _globals['_APPRELEASE_STATE']._serialized_start=829
+  _globals['_APPRELEASE_STATE']._serialized_end=902
+  _globals['_APPRELEASES']._serialized_start=904
+  _globals['_APPRELEASES']._serialized_end=963
+  _globals['_APPREQUEST']._serialized_start=966
+  _globals['_APPREQUEST']._serialized_end=1180
+  _globals['_APPREQUEST_ACTION']._serialized_start=1124
+  _globals['_APPREQUEST_ACTION']._serialized_end=1180
 # @@protoc_insertion_point(module_scope)

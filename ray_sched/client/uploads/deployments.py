@@ -77,6 +77,7 @@ class Deployments(Session):
     def deploy(
         self,
         *modules: str,
+        django: str | None = None,
         app: str | None = None,
         env: Mapping[str, str] | None = None,
         setup: str | None = None,
@@ -92,7 +93,9 @@ class Deployments(Session):
 
         Args:
             *modules: The names of the modules that have the app's functions.
-            app: The app's name. Default: the top package of the first module.
+            django: The module with Django's settings. Without `modules`, the app has the tasks of all
+                installed apps.
+            app: The app's name. Default: the top package of the first module, or else of `django`.
             env: Variables of the environment for its executors.
             setup: "MODULE:FUNCTION". Each executor calls it before it imports the modules.
             around: "MODULE:FUNCTION". It returns a context manager, within which
@@ -111,6 +114,7 @@ class Deployments(Session):
         try:
             settings = ReleaseSettings(
                 modules=modules,
+                django=django,
                 setup=setup,
                 around=around,
                 env=env,
@@ -124,12 +128,13 @@ class Deployments(Session):
         except (TypeError, ValueError, IndexError) as error:
             raise BadMessageError(f"deploy has got a value that is not allowed: {error}") from None
         releases.check_settings(settings)
-        name = modules[0].partition(".")[0] if app is None else app
+        named = [*modules, django] if django else modules
+        name = named[0].partition(".")[0] if app is None else app
         releases.check_app(name)
         self.peer.require(Feature.APPS)
         hints = [settings.setup.partition(":")[0], settings.around.partition(":")[0], *settings.env.values()]
         request = AppRequest(action=AppRequest.DEPLOY, name=name, id=uuid.uuid4().hex, settings=settings)
-        files = project.pack(Path(os.path.abspath(folder)), modules, hints)
+        files = project.pack(Path(os.path.abspath(folder)), named, hints)
         self._kvs.put_expiring(releases.UPLOADS + request.id, files, EXPIRES_S)
         return self._release_of(request)
 

@@ -87,11 +87,13 @@ def check_app(app: str) -> None:
 
 def check_settings(settings: ReleaseSettings) -> None:
     """Raise BadMessageError for settings that no group allows."""
-    if not settings.modules:
+    if not settings.modules and not settings.django:
         raise BadMessageError("name the modules that have the app's functions, such as shop.tasks")
     for module in settings.modules:
         if not _is_dotted(module):
             raise BadMessageError(f"{module[:100]!r} is not a module: write it as in an import, shop.tasks")
+    if settings.django and not _is_dotted(settings.django):
+        raise BadMessageError(f"django is {settings.django[:100]!r}: give a module, as in mysite.settings")
     _check_function("setup", settings.setup, "django:setup")
     _check_function("around", settings.around, "django.db.transaction:atomic")
     for name, value in settings.env.items():

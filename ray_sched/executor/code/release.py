@@ -30,6 +30,7 @@ from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
 from ray_sched.errors import DeployError
+from ray_sched.executor.code.django_tasks import set_up_django, task_modules
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -97,6 +98,8 @@ class LoadedRelease:
         programs.enter(programs.of(cb.Value(sources=files), self.kind), {})
         variables.set_on_executor = None
         os.environ.update(self._settings.env)
+        if self._settings.django:
+            os.environ["DJANGO_SETTINGS_MODULE"] = self._settings.django
         time.tzset()
 
     def _import(self) -> dict[str, Declared]:
@@ -107,12 +110,18 @@ class LoadedRelease:
             if self._settings.setup:
                 Served(print, _named(self._settings.setup), NO_SETTINGS).set_up()
             with nesting.importing():
-                for module in modules:
+                if self._settings.django:
+                    set_up_django()
+                for module in modules or task_modules():
                     importlib.import_module(module)
         finally:
             declarations.collected = None
-        prefixes = tuple(f"{module}." for module in modules)
+        prefixes = tuple(f"{module}." for module in modules) or ""
         own = {name: each for name, each in collected.items() if f"{each.module}.".startswith(prefixes)}
+        if not own and not modules:
+            raise DeployError(
+                "no installed app has a task with the backend ray_sched.django.Backend: check TASKS"
+            )
         if not own:
             raise DeployError(f"no function has the decorator @ray_sched.function in {', '.join(modules)}")
         for name, each in own.items():
