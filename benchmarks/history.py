@@ -1,6 +1,6 @@
 """`python -m benchmarks.history`: what counting for the history adds to a call.
 
-The history cannot be turned off, and its cost is below the noise of whole calls. So this times the counting
+The history cannot be turned off, and its cost is below the noise of whole calls. So this times all counting
 of one call alone, which is the dearest case, and divides it by the time of a call in a real group. The write
 to the disk is left out: another thread makes it, once in 10 s.
 
@@ -12,12 +12,14 @@ from __future__ import annotations
 import statistics
 import sys
 import timeit
+from collections import defaultdict
 from typing import Final
 
 import ray_sched
-from ray_sched.core.calls.call import Call, header_of
-from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent
-from ray_sched.core.stats.tallies import Tallies
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent, Transition
+from ray_sched.core.calls.table import TransitionLog
+from ray_sched.core.stats.books import Books
 from ray_sched.wire.calls_pb2 import CallHeader
 
 LIMIT: Final = 0.03
@@ -26,12 +28,15 @@ CALLS: Final = 200
 
 
 def main() -> int:
-    tallies, sent = Tallies(), Sent(("10.0.0.1", 0), 1, ((1, 0),))
-    calls = [Call("1", header_of(CallHeader(name="f").SerializeToString()), b"", 0.0)]
+    log: TransitionLog = defaultdict(list)
+    books, target = Books(log, {}), header_of(CallHeader(name="f").SerializeToString()).target
+    sent = Transition(SEND, 1.0, Sent(("10.0.0.1", 0), 1, ((1, 0),)), None)
+    ended = Transition(END, 2.0, SUCCEEDED, sent)
 
     def count() -> None:
-        tallies.count(calls, SEND, sent, 1.0)
-        tallies.count(calls, END, SUCCEEDED, 2.0)
+        log[target, SEND].append((sent, 0.0, 1))
+        log[target, END].append((ended, 0.0, 1))
+        books.update()
 
     with ray_sched.start(executors=1) as client:
         function = client.function(abs)

@@ -48,10 +48,7 @@ class LongWork:
     def __init__(self) -> None:
         self.now = 0.0
         """The time of the present slice."""
-        self._begun: deque[_Begun] = deque()
-
-    def __bool__(self) -> bool:
-        return bool(self._begun)
+        self.begun: deque[_Begun] = deque()
 
     def start(
         self,
@@ -65,8 +62,8 @@ class LongWork:
 
     def go_on(self, now: float) -> None:
         """Do the next slice."""
-        if self._begun:
-            self._do_slice(self._begun.popleft(), now)
+        if self.begun:
+            self._do_slice(self.begun.popleft(), now)
 
     def _do_slice(self, begun: _Begun, now: float) -> None:
         self.now, calls = now, 0
@@ -78,4 +75,4 @@ class LongWork:
         except Exception as error:
             begun.on_error(error)
         else:
-            self._begun.append(begun)
+            self.begun.append(begun)

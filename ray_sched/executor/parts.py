@@ -45,6 +45,7 @@ from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.sockets import make_room, new_context
 
 MAX_WAITING: Final = 100_000
@@ -142,6 +143,7 @@ class Components:
                 config.ports,
                 self._begin,
                 lambda body, kind: self.reports.on_message(body, kind, self.events.queued.extend),
+                self._on_broken,
                 self.inbox,
                 self.events.add,
                 max_message_bytes=2 * config.scheduler.max_message_bytes,
@@ -161,8 +163,9 @@ class Components:
         has_ended = self.unfinished.was_there
         self._next_entry = max(self.unfinished.all(), default=0) + 1
         self.reports = Reports(
-            config, ip, tid, kind, time.monotonic(), self.load, journal, keys, replaces_process=has_ended
-        )
+            config, ip, tid, kind, time.monotonic(), self.load, journal, keys,
+            on_channel=self.receiver.add_channel, replaces_process=has_ended,
+        )  # fmt: skip
         self.blobs = MachineBlobs(config, ip, tid, keys, self.kvs, self.reports.kept)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
@@ -246,6 +249,9 @@ class Components:
         self.reports.status()
         if self.queue.queued:
             self.receiver.wake()
+
+    def _on_broken(self, channel: LocalChannel) -> None:
+        self.reports.on_broken(channel)
 
     def _begin(self, destination: Destination) -> int:
         self._next_entry += 1

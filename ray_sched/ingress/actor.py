@@ -112,7 +112,7 @@ class IngressActor:
 
     def ready(self) -> dict[str, Any]:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
-        if not self._loop.calls.synced.wait(self._config.start_timeout_s):
+        if not self._loop.calls.startup.serving.wait(self._config.start_timeout_s):
             raise TimedOutError(
                 "the ingress did not hear from the Scheduler and the Policy within start_timeout_s = "
                 f"{self._config.start_timeout_s:g} s"

@@ -4,7 +4,8 @@ Messages of the original protocol are sent together at the end of a turn of the 
 executor's socket is full, those of calls are held until there is room again, and so are the messages behind
 them. `flush` says when, so that new calls go elsewhere in the meantime.
 
-Our own messages are sent at once, or dropped: their numbers show what is missing.
+Our own messages are sent at once, or dropped: their numbers show what is missing. A peer with a local channel
+gets them over that channel.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import itertools
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from enum import Enum, auto
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import zmq
@@ -22,6 +24,7 @@ from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.curve import Keys
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import Layout, tcp
 from ray_sched.wire.sockets import Channels, make_room
 
@@ -37,6 +40,7 @@ RETRY_S: Final = 0.02
 """Time between two attempts to send held messages. A socket has room when half of its messages are out."""
 MAX_RETRIED: Final = 100
 """Executors in one attempt. Each takes 10 us."""
+MAX_PLACES: Final = 1 << 14
 SLICE: Final = 500
 """Held messages that are sent together."""
 UNPIN_S: Final = 1.0
@@ -75,7 +79,12 @@ class ExecutorSender:
         self._sockets = Channels(context, most, host_names=False, keys=keys)
         # An unpin that waits in a socket for a lost executor would reach its successor, after the new pin.
         self._connected = Channels(context, most, host_names=False, keys=keys, only_connected=True)
+        self.local: dict[str, LocalChannel] = {}
+        """The local channels, by the ZeroMQ addresses of their peers: see `LocalPeers`."""
+        self.has_work = False
+        """True if `flush` has something to send or to report."""
         self._layout = layout
+        self._place = lru_cache(MAX_PLACES)(self._place_of)
         self._drop = drop
         self._reports: list[SendReport] = []
         self._next = defaultdict[str, defaultdict[Address, list[bytes]]](
@@ -90,11 +99,6 @@ class ExecutorSender:
         self._unpins: dict[Address, tuple[float, list[bytes]]] = {}
         """Unpins that wait for a connection, and until when."""
 
-    @property
-    def is_due(self) -> bool:
-        """Whether `flush` has something left to send or to report."""
-        return bool(self._held or self._unpins or self._reports)
-
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         """Send one of our messages to an executor's port for calls."""
         self.push(self._place(address, self._layout.call), body, message_type)
@@ -102,10 +106,11 @@ class ExecutorSender:
     def put(self, address: Address, kind: str, *messages: bytes) -> None:
         """Send messages with the next `flush`. `kind` is the port's name in the layout."""
         self._next[kind][address] += messages
+        self.has_work = True
 
     def put_calls(self, sends: Iterable[tuple[Executor, str, bytes]]) -> None:
         """Do the same as `put` for the messages of a dispatcher."""
-        waiting = self._next
+        waiting, self.has_work = self._next, True
         for executor, kind, message in sends:
             waiting[kind][executor.address].append(message)
 
@@ -113,6 +118,7 @@ class ExecutorSender:
         """Send an unpin if there is a connection to the executor within `UNPIN_S`."""
         _, functions = self._unpins.get(address, (now, []))
         self._unpins[address] = now + UNPIN_S, [*functions, function]
+        self.has_work = True
 
     def _send_unpins(self, now: float) -> None:
         for address, (until, functions) in list(self._unpins.items()):
@@ -149,6 +155,7 @@ class ExecutorSender:
                     self._drop_all(address, kind, left)
             executors.clear()
         reports, self._reports = self._reports, []
+        self.has_work = bool(held or self._unpins)
         return reports
 
     def _send(self, address: Address, kind: str, base: int, messages: list[bytes]) -> list[bytes]:
@@ -163,7 +170,7 @@ class ExecutorSender:
             return []
         return messages[sent:]
 
-    def _place(self, address: Address, base: int) -> str:
+    def _place_of(self, address: Address, base: int) -> str:
         """Return the ZeroMQ address where an executor takes the kind of message that has this base port."""
         ip, tid = address
         return tcp(ip, self._layout.port(base, tid))
@@ -218,6 +225,7 @@ class ExecutorSender:
 
         An executor that says goodbye still runs calls, so it gets what can be sent within `linger_ms`.
         """
+        self.has_work = True
         self._unpins.pop(address, None)
         self._connected.drop(self._place(address, self._layout.unpin))
         held = self._held.pop(address, {})
@@ -233,8 +241,9 @@ class ExecutorSender:
 
     def push(self, address: str, *parts: bytes) -> bool:
         """Send a message to a ZeroMQ address at once. Returns False if the receiver takes no more."""
+        channel = self.local.get(address)
         try:
-            sent = self._sockets.send(address, *parts)
+            sent = self._sockets.send(address, *parts) if channel is None else channel.send(parts)
         except BadMessageError as error:
             self._drop("push", error)
             return True
@@ -242,8 +251,11 @@ class ExecutorSender:
             self._drop("push", f"{address} takes no more messages")
         return sent
 
+    def has_local_channel(self, address: Address) -> bool:
+        return self._place(address, self._layout.call) in self.local
+
     def close_caller(self, address: str) -> None:
-        """Close the channel to a client that has ended."""
+        """Close the socket to a client that has ended. A local channel ends with its peer."""
         self._sockets.drop(address)
 
     def close(self) -> None:

@@ -31,6 +31,7 @@ from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
 from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.request_ports import Counts
+from ray_sched.ingress.startup import Startup
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
@@ -49,6 +50,7 @@ class ExecutorUpdates:
         config: Config,
         table: ExecutorTable,
         owner: CallOwner,
+        startup: Startup,
         out: ExecutorSender,
         events: EventForwarding,
         counts: Counts,
@@ -60,12 +62,11 @@ class ExecutorUpdates:
         self._out = out
         self._events = events
         self._counts = counts
-        self.is_restored = False
-        """True once the owner has the calls of an earlier process. Executors repeat their earlier reports."""
+        self._startup = startup
         self._ended: set[Address] = set()
-        """The executors that have ended before `is_restored` was set."""
+        """The executors that have ended before the calls were restored."""
         self._verdicts: dict[Address, int] = {}
-        """The processes whose deaths Ray has reported before `is_restored` was set."""
+        """The processes whose deaths Ray has reported before the calls were restored."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
         self._connections: dict[Address, int] = {}
@@ -84,11 +85,27 @@ class ExecutorUpdates:
     # --- from executors ---
 
     def on_status(self, body: bytes, now: float, connection: int = -1) -> None:
-        """Process a status. `connection` is the number of its connection; -1 if that is not known."""
+        """Process a status. `connection` is the number of its connection; -1 if that is not known.
+
+        Before the calls are restored, reports do not count. Executors repeat them.
+        """
         message = parse(internal_pb2.ThreadStatus, body)
-        address, kind, is_ours = (message.ip, message.tid), kinds.of_status(message), bool(message.session)
-        if not is_ours and len(body) > self._config.constants.max_control_bytes:
-            raise BadMessageError(f"a status of {len(body)} bytes")
+        address = message.ip, message.tid
+        if connection >= 0 and message.session and self._out.has_local_channel(address):
+            return  # a late one: the executor has changed to its local channel, and repeats what is missing
+        session = self._owner.sessions.by_address.get(address)
+        if session and session.has_state_of(message) and (executor := self._table.if_settled(address)):
+            self._counts["statuses"] += 1
+            self._owner.on_runs(session, executor, message, now)
+        else:
+            self._on_state(address, message, len(body), now, connection)
+
+    def _on_state(
+        self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float, connection: int
+    ) -> None:
+        kind, is_ours = kinds.of_status(message), bool(message.session)
+        if not is_ours and size > self._config.constants.max_control_bytes:
+            raise BadMessageError(f"a status of {size} bytes")
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
         running = message.running or message.serves_ours
@@ -98,9 +115,9 @@ class ExecutorUpdates:
             address, message.functions, message.utilization, running, kind, message.process, now, is_ours
         ):
             self._counts["statuses"] += 1
-        elif not self._apply_status(self._status_of(message, len(body)), now):
+        elif not self._apply_status(self._status_of(message, size), now):
             return
-        if is_ours and self.is_restored:
+        if is_ours and self._startup.is_restored:
             self._owner.on_status(address, message, now)
         if is_ours or not running:
             self._connections.pop(address, None)
@@ -128,7 +145,6 @@ class ExecutorUpdates:
 
     def on_restored(self, now: float) -> None:
         """Apply the events that had to wait until the owner had the calls of an earlier process."""
-        self.is_restored = True
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)
         for address in self._ended:
@@ -143,7 +159,7 @@ class ExecutorUpdates:
             self._owner.sessions.ask_for_status(address)
 
     def _on_ended(self, address: Address, now: float) -> None:
-        if self.is_restored:
+        if self._startup.is_restored:
             self._owner.handed_over.on_executor_ended(address, now)
         else:
             self._ended.add(address)
@@ -179,7 +195,7 @@ class ExecutorUpdates:
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
         self._send_unpins(status.address, now)
-        if not status.running and (changed or not self.is_restored):
+        if not status.running and (changed or not self._startup.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._on_ended(status.address, now)
         if changed:
@@ -287,7 +303,7 @@ class ExecutorUpdates:
             self._owner.sessions.on_died(address, pid, now, is_patient=True)
         else:
             self._owner.sessions.on_died(address, pid, now)
-            if not self.is_restored:
+            if not self._startup.is_restored:
                 self._verdicts[address] = pid
         if executor is not None and will_restart and session is not None and pid not in (0, session.pid):
             executor.awaiting_status = (
@@ -310,7 +326,7 @@ class ExecutorUpdates:
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)
         if session is None:  # it may not have reported since a restart
-            if not self.is_restored or owner.blobs.would_lose(address[0]):
+            if not self._startup.is_restored or owner.blobs.would_lose(address[0]):
                 return False
         elif not owner.blobs.may_leave(session, needed, now):
             return False

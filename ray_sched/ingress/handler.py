@@ -2,8 +2,17 @@
 
 This module has no socket and no thread: `IngressLoop` adds those.
 
-`flush` writes the journal before anything is sent, and `save` comes before each reply. So a restarted Ingress
-knows every call that it has accepted, and every run that it has sent. The rows of jobs follow the journal.
+Events only change the table and leave effects. `flush` ends each turn of the loop, in four stages:
+
+| stage | what happens | why here |
+| --- | --- | --- |
+| decide | held calls go on, and waiting ones get executors | the events of the turn have made room |
+| record | the journal and the ledger get the table's changes | the next Ingress must know what was sent |
+| send | answers and runs leave | somebody waits for them |
+| follow up | commits, writes to the store, reports to the Policy | they would delay the messages |
+
+Within a stage, the order does not matter. A part without work costs one test. `save` also comes before each
+reply, so a restarted Ingress knows every call that it has accepted.
 """
 
 from __future__ import annotations
@@ -11,11 +20,8 @@ from __future__ import annotations
 import logging
 import math
 import random
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -38,7 +44,6 @@ from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
-from ray_sched.errors import KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress import call_reports, earlier_files
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.executor_sender import ExecutorSender
@@ -48,20 +53,18 @@ from ray_sched.ingress.held_requests import Handle
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
 from ray_sched.ingress.journal_writer import JournalWriter
-from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
+from ray_sched.ingress.request_ports import Counts, Peer, count_refusal
+from ray_sched.ingress.startup import DAGS, EXECUTORS, RESTORING, SERVING, Startup
 from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import Reply, parse, parse_text, refusal
+from ray_sched.wire.codec import Reply, parse, parse_text
 
 log = logging.getLogger(__name__)
 
-MAX_DEFERRED: Final = 100_000
-BYTES_PER_CALL: Final = 50
-"""The assumed size of a call, to estimate how many calls a request has."""
 READING_COST: Final = 5
 """Reading a record of the journal takes about as long as restoring this many calls."""
 T = TypeVar("T")
@@ -130,12 +133,6 @@ class CallHandler:
         self._events = events
         self._counts = counts
         self.table = ExecutorTable(config, places_calls=True)
-        self.synced = threading.Event()
-        """Set when all executors and DAGs are known. Then the calls of the journal go on."""
-        self.knows_executors = self.knows_dags = self._is_synced = self._is_restoring = False
-        self._deferred: deque[tuple[float, Callable[[float], None], Peer, int]] = deque()
-        """Requests that came before `synced` was set: the deadline, the handler, the peer, and the size."""
-        self._deferred_pushes: deque[Callable[[float], None]] = deque(maxlen=MAX_DEFERRED)
         self._updates = Subscriber()
         self._registered_us = 0
         """When the last function was registered, in microseconds of Unix time."""
@@ -147,6 +144,7 @@ class CallHandler:
         """The history of the requests that were forwarded to the Scheduler."""
         self.history.on_entry = entry_logger(log, logging.DEBUG)
         self.work = LongWork()
+        self.startup = Startup(self, self.work, counts, self.answer, config.constants.table_timeout_s)
         self.programs = Programs(files.programs, now)
         choices = random.Random(config.policy.seed or rng.getrandbits(64))
         self._clock = clock = SteadyClock(time.time() - now)
@@ -171,8 +169,7 @@ class CallHandler:
         self.requests = CallRequests(
             owner, self.jobs, self.work, config.constants.max_name_bytes, counts, outside.reply
         )
-        self.executors = ExecutorUpdates(config, self.table, owner, out, events, counts)
-        self._has_more = False
+        self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
 
     @property
     def waiting_calls(self) -> int:
@@ -180,53 +177,48 @@ class CallHandler:
         return self._dispatcher.waiting.count
 
     @property
-    def is_due(self) -> bool:
+    def is_due(self) -> object:
         """True if there is something to do soon, even if no messages come."""
-        return bool(self.requests.accepted or self._deferred or self.waiting_calls)
+        return self.requests.accepted or self.startup.deferred or self._dispatcher.waiting.count
 
     def due_at(self) -> float:
         """Return when `flush` has something to do."""
-        if self._has_more or self.work:
-            return -math.inf
-        ahead = self.table.ahead
-        return min(
-            self.jobs.due_at,
-            self.owner.due_at(),
-            ahead[0][0] if ahead and self.waiting_calls else math.inf,
-            self._functions.due_at if self._dispatcher.waiting.by_function else math.inf,
-        )
+        return -math.inf if self.work.begun else min(self.jobs.due_at, self.owner.due_at())
 
-    # --- effects ---
+    # --- the end of a turn ---
 
     def flush(self, now: float) -> None:
         """Send the calls for which there is room, and carry out the effects of all events so far."""
-        owner = self.owner
-        self.work.go_on(now)
-        if self._is_restoring:
+        if self.work.begun:
+            self.work.go_on(now)
+        if self.startup.phase is RESTORING:
             self.executors.flush(now)
             return
-        owner.release_due(now)
-        self._has_more = owner.send_waiting(now)
-        if has_jobs := bool(owner.table.changed or owner.rules.new_starts) or now >= self.jobs.due_at:
-            self._ledger.note_changes(now)
+        self.owner.decide(now)
+        self._record(now)
+        self._send(now)
+        self._follow_up(now)
+
+    def _record(self, now: float) -> None:
+        owner = self.owner
+        if owner.table.changed or owner.rules.new_starts or now >= self.jobs.due_at:
+            self.jobs.note_changes(now)
         if owner.table.with_files:
             owner.given.follow_table(now)
-        owner.blobs.flush()
-        owner.results.callers.flush(now)
-        self.save()
-        self._send_messages(now)
-        if has_jobs:
-            self.jobs.flush(now)
-        self.executors.flush(now)
-        self._start_outside_work()
-        if not self._reported and (self.waiting_calls or self._dispatcher.sent != self._sent_before):
-            self._report_needed(now)  # the next heartbeat would be later
-        if self._functions.replicas.is_due and self.synced.is_set():
-            self._report_replicas(now)
+        self._journal.save()  # last, because the ledger may let calls leave the table
 
-    def _send_messages(self, now: float) -> None:
-        """Send answers and runs. The journal must already have the changes that cause them."""
-        effects, out = self.owner.effects, self._out
+    def save(self) -> None:
+        """Write the changes of the table to the journal, all or none."""
+        if self.startup.phase is not RESTORING:
+            self._journal.save()
+
+    def _send(self, now: float) -> None:
+        owner, out = self.owner, self._out
+        effects = owner.effects
+        if owner.results.callers.unsent:
+            owner.results.callers.flush(now)
+        if owner.blobs.to_remove:
+            owner.blobs.flush()
         if effects.to_callers:
             for address, parts in effects.to_callers:
                 out.push(address, *parts)
@@ -238,29 +230,40 @@ class CallHandler:
                 out.send_typed(executor, body, message_type)
             effects.to_executors.clear()
         if effects.to_originals:
-            out.put_calls(effects.to_originals)
-            for original, port, _ in effects.to_originals:
-                if port == CALL:
-                    self._events.add(ExecutorBusy(original.address, now))
-            effects.to_originals.clear()
+            self._send_to_originals(now)
+        if out.has_work:
+            self.executors.flush(now)
+
+    def _send_to_originals(self, now: float) -> None:
+        sends = self.owner.effects.to_originals
+        self._out.put_calls(sends)
+        for original, port, _ in sends:
+            if port == CALL:
+                self._events.add(ExecutorBusy(original.address, now))
+        sends.clear()
+
+    def _follow_up(self, now: float) -> None:
+        effects, dispatcher = self.owner.effects, self._dispatcher
+        if now >= self.jobs.due_at:
+            self.jobs.flush(now)
+        if effects.writes or effects.fallbacks or effects.probes or effects.closed or effects.removals:
+            self._start_outside_work()
+        if not self._reported and (dispatcher.waiting.count or dispatcher.sent != self._sent_before):
+            self._report_needed(now)  # the next heartbeat would be later
+        if self._functions.replicas.is_due and self.startup.phase is SERVING:
+            self._report_replicas(now)
 
     def _start_outside_work(self) -> None:
         """Carry out the effects on the store and on connections."""
         effects = self.owner.effects
-        if effects.writes or effects.fallbacks or effects.probes or effects.closed:
-            self._outside.write(effects.writes, effects.fallbacks)
-            for executor in effects.probes:
-                self._outside.probe(executor)
-            for address in effects.closed:
-                self._out.close_caller(address)
-            effects.writes, effects.fallbacks, effects.probes, effects.closed = [], [], [], []
+        self._outside.write(effects.writes, effects.fallbacks)
+        for executor in effects.probes:
+            self._outside.probe(executor)
+        for address in effects.closed:
+            self._out.close_caller(address)
+        effects.writes, effects.fallbacks, effects.probes, effects.closed = [], [], [], []
         while effects.removals:
             self._outside.remove(effects.removals.pop())
-
-    def save(self) -> None:
-        """Write the changes of the table to the journal, all or none."""
-        if not self._is_restoring:
-            self._journal.save()
 
     # --- time ---
 
@@ -268,7 +271,7 @@ class CallHandler:
         """Follow the system's clock. Call this before each heartbeat."""
         has_stepped = self._clock.follow(time.time() - time.monotonic(), now)
         self.owner.sessions.unix_offset_s = self._clock.offset_s
-        if has_stepped and self.executors.is_restored:
+        if has_stepped and self.startup.is_restored:
             log.warning("the clock was set: schedules and jobs follow it now")
             self.jobs.on_clock_step(now)
 
@@ -277,9 +280,9 @@ class CallHandler:
         self.table.age(now)
         self.executors.remove_silent(now)
         self._events.drop_oldest()
-        if not self.synced.is_set():
+        if self.startup.phase is not SERVING:
             self._outside.request_state(now)
-            self._start_if_synced(now)
+            self.startup.advance(now)
             return
         self.owner.tick(now)
         self.jobs.tick(now)
@@ -310,10 +313,8 @@ class CallHandler:
 
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
-        is_waiting = not (self._is_synced or self._is_restoring)  # for other actors, which may never answer
-        while is_waiting and self._deferred and now >= self._deferred[0][0]:
-            peer = self._deferred.popleft()[2]
-            self.answer(peer, refusal(NoResourcesError("the scheduler has just started: try again")))
+        self.startup.refuse_expired(now)
+        self.owner.books.update()
         self.requests.send_acceptances()
         if self._reported and self._config.ray_address and self._dispatcher.sent == self._sent_before:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
@@ -321,14 +322,14 @@ class CallHandler:
 
     def drain(self, now: float) -> int:
         """Begin to drain, once the table is restored. Return how many calls still run."""
-        while self._is_restoring:
+        while self.startup.phase is RESTORING:
             self.work.go_on(now)
         self.work.start(self.owner.begin_drain(now), now)
         return self.owner.drain(now)
 
     def stop(self, now: float) -> None:
         """End the remaining calls, and send their answers: see `CallOwner.stop`."""
-        while self._is_restoring or self.owner.mode.is_turning_away:
+        while self.startup.phase is RESTORING or self.owner.mode.is_turning_away:
             self.work.go_on(now)
         self.jobs.take_back(now)
         self.owner.stop(now)
@@ -365,7 +366,7 @@ class CallHandler:
         """Note that a program ends normally."""
         self.programs.said_goodbye(id)
         self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
-        if self.executors.is_restored:  # else the restored calls find out at their next run
+        if self.startup.is_restored:  # else the restored calls find out at their next run
             self.work.start(self._stop_awaiting_arguments(id), now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:
@@ -374,43 +375,13 @@ class CallHandler:
             count_refusal(self._counts, reply)
         self._outside.reply(peer, reply)
 
-    def when_synced(self, handle: Handle) -> Handle:
-        """Return a handler that lets requests wait after a start, until executors and DAGs are known."""
-
-        def handle_later(body: bytes, peer: Peer, now: float) -> None:
-            try:
-                if (reply := handle(body, peer, now)) is not None:
-                    self._outside.reply(peer, reply if isinstance(reply, Reply) else Reply(reply))
-            except RaySchedError as error:
-                self.answer(peer, refusal(error))
-
-        def handle_or_defer(body: bytes, peer: Peer, now: float) -> AnyReply | None:
-            if self._is_synced and not self._deferred:
-                return handle(body, peer, now)
-            deadline = now + self._config.constants.table_timeout_s
-            self._deferred.append((deadline, partial(handle_later, body, peer), peer, len(body)))
-            return None
-
-        return handle_or_defer
-
-    def pushed_when_synced(self, handle: Callable[[bytes, float], None]) -> Callable[[bytes, float], None]:
-        """Like `when_synced`, for a port without replies. Its messages wait without a time-out."""
-
-        def handle_or_defer(body: bytes, now: float) -> None:
-            if self._is_synced and not self._deferred_pushes:
-                handle(body, now)
-            else:
-                self._deferred_pushes.append(partial(handle, body))
-
-        return handle_or_defer
-
     def list_or(self, forward: Handle) -> Handle:
         """Return the handler of list requests. Clients of 0.2 also use these to ask which calls are open."""
 
         def list_open(body: bytes, peer: Peer, now: float) -> bytes:
             return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
 
-        own = self.when_synced(list_open)
+        own = self.startup.when_serving(list_open)
         return lambda body, peer, now: (own if body.startswith(RESULTS.encode()) else forward)(
             body, peer, now
         )
@@ -421,17 +392,18 @@ class CallHandler:
         """Apply the Scheduler's changes of DAGs and functions."""
         outcome, plans = self._updates.take(update), self._dispatcher.plans
         if outcome is UpdateOutcome.GAP:
-            self.knows_dags = self._is_synced = False
-            self.synced.clear()
+            self.startup.on_update_lost()
             self._outside.request_state(now)
         if outcome is not UpdateOutcome.APPLIED:
             return
+        self.owner.books.update()
+        self._dispatcher.routes.clear()
         if update.is_snapshot:
             plans.clear()
         for name, dag in update.dags.items():
             if dag is None:
                 plans.pop(name, None)
-                self._dispatcher.arrivals.forget_dag(name)
+                self.owner.books.arrivals.forget_dag(name)
             else:
                 plans[name] = plan_of(parse(cb.Dag, dag))
         self._functions.replicas.learn(update.settings, update.kinds)
@@ -441,14 +413,14 @@ class CallHandler:
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)
         if update.is_snapshot:
-            self.knows_dags = True
-            self._start_if_synced(now)
+            self.startup.on_learned(DAGS, now)
 
     def on_registered(self, function: str) -> None:
         """Let calls run the new code of a function. Each registration has a later time than the last one."""
         before_us = max(self._registered_us, self._dispatcher.codes.get(function, 0))
         self._registered_us = max(time.time_ns() // 1000, before_us + 1)
         self._dispatcher.codes[function] = self._registered_us
+        self._dispatcher.routes.clear()
 
     def learn_executors(self, known: Known, now: float) -> None:
         """Start with the executors that the Policy knows."""
@@ -456,39 +428,14 @@ class CallHandler:
         # The Policy does not know when they reported last.
         self.table.restore([(status, now) for status, _ in executors])
         self.executors.set_cached_keys(cached_keys)
-        self.knows_executors = True
-        self._start_if_synced(now)
+        self.startup.on_learned(EXECUTORS, now)
 
-    def _start_if_synced(self, now: float) -> None:
-        if not (self.knows_dags and self.knows_executors) or self.synced.is_set() or self._is_restoring:
-            return
-        if not self.executors.is_restored:
-            try:
-                self._files.jobs.open()
-            except KvsError as error:
-                self._counts.warn("the scheduler waits for its jobs", error)
-                return
-            self._is_restoring = True
-            self.work.start(self._restore(now), now, lambda _: self._start_if_synced(self.work.now))
-            return
-        self._is_synced = True
-        self.synced.set()
-        self.work.start(self._handle_deferred(), now)
+    # --- the calls of an earlier process: see `startup.Restorer` ---
 
-    def _handle_deferred(self) -> Work[None]:
-        while self._is_synced and self._deferred:
-            _, handle, _, size = self._deferred.popleft()
-            handle(self.work.now)
-            yield 1 + size // BYTES_PER_CALL
-        while self._is_synced and self._deferred_pushes:
-            try:
-                self._deferred_pushes.popleft()(self.work.now)
-            except RaySchedError as error:
-                self._counts.drop("deferred", error)
-            yield 1
+    def open_files(self) -> None:
+        self._files.jobs.open()
 
-    def _restore(self, now: float) -> Work[None]:
-        """Restore the calls of an earlier process. Nothing is sent or written for them until this ends."""
+    def restore(self, now: float) -> Work[None]:
         owner = self.owner
         try:
             for records in self._files.journal.records():
@@ -511,20 +458,21 @@ class CallHandler:
         yield from self._journal.begin()
         for path in self._files.earlier.values():
             path.unlink(missing_ok=True)
-        for address in owner.sessions.by_address:  # their statuses did not count meanwhile
-            owner.sessions.on_alive(address, self.work.now)
-        self._is_restoring = False
-        self.executors.on_restored(self.work.now)
+
+    def on_restored(self, now: float) -> None:
+        for address in self.owner.sessions.by_address:  # their statuses did not count meanwhile
+            self.owner.sessions.on_alive(address, now)
+        self.executors.on_restored(now)
 
     # --- reports ---
 
     @property
     def takes_calls(self) -> bool:
-        return self._is_synced and not self.owner.mode.is_draining
+        return self.startup.phase is SERVING and not self.owner.mode.is_draining
 
     def when_restored(self, report: Callable[[float], Work[T]]) -> Work[T]:
         """Make a report about calls, but not from a table that is half restored."""
-        while self._is_restoring:
+        while self.startup.phase is RESTORING:
             yield SLICE
         return (yield from report(self.work.now))
 

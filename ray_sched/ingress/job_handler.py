@@ -118,6 +118,11 @@ class JobHandler:
 
     # --- commits ---
 
+    def note_changes(self, now: float) -> None:
+        """Let the ledger see the table's changes, before their effects are carried out. `flush` is due."""
+        self.ledger.note_changes(now)
+        self.due_at = -math.inf
+
     def pass_gates(self, messages: list[Message]) -> list[Message]:
         """Return the messages to executors that may leave now. The others follow their commits, in order."""
         gates = self.ledger.gates

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
-from ray_sched.core.calls.records import placed_calls
+from ray_sched.core.calls.records import Record, placed_calls
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.ingress.store_journal import StoreJournal
@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 SHRINK_BYTES: Final = 64 * SMALL_BYTES
 """A larger journal is written anew when its table is empty."""
+AT_RISK: Final = "open calls are lost if the scheduler ends now"
 
 
 class JournalWriter:
@@ -51,13 +52,15 @@ class JournalWriter:
         records, journal = self._table.records, self._journal
         if not records and not journal.is_behind:
             return
-        for id, addresses in placed_calls(records) if self._debug else ():
-            executors = ",".join("{}:{}".format(*address) for address in addresses)
-            log.debug("a call is placed", extra=fields(id=id, executors=executors))
+        if self._debug:
+            _log_placed(records)
         if self._changed is not None:
             self._changed.update({id: None for record in records for id in record[1]})
         journal.may_grow = len(self._table.calls) > SLICE
-        self._write(journal.append, records)
+        try:
+            journal.append(records)
+        except OSError as error:
+            self._warn(AT_RISK, error)
         records.clear()
 
     def tick(self, now: float) -> None:
@@ -74,12 +77,12 @@ class JournalWriter:
         if self._table.records:
             self.save()
         if len(self._table.calls) <= SLICE:
-            self._write(self._journal.rewrite)
+            self._rewrite_at_once()
         else:
             try:
                 yield from self._rewrite_in_slices()
             except OSError:  # there may be room without the second file
-                self._write(self._journal.rewrite)
+                self._rewrite_at_once()
             finally:
                 self._changed = None
         self._least_size = self._journal.size
@@ -104,8 +107,14 @@ class JournalWriter:
     def _add_to_next(self, ids: Sequence[str]) -> None:
         self._journal.add_to_next([*self._table.snapshot_of(ids)])
 
-    def _write(self, write: Callable[..., None], *records: Any) -> None:
+    def _rewrite_at_once(self) -> None:
         try:
-            write(*records)
+            self._journal.rewrite()
         except OSError as error:
-            self._warn("open calls are lost if the scheduler ends now", error)
+            self._warn(AT_RISK, error)
+
+
+def _log_placed(records: list[Record]) -> None:
+    for id, addresses in placed_calls(records):
+        executors = ",".join("{}:{}".format(*address) for address in addresses)
+        log.debug("a call is placed", extra=fields(id=id, executors=executors))

@@ -34,10 +34,11 @@ from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
-from ray_sched.ingress.executor_sender import ExecutorSender
+from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.held_requests import Handle, HeldRequests
+from ray_sched.ingress.local_peers import LocalPeers
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
     KEEP_ALIVE_PROBES,
@@ -46,21 +47,26 @@ from ray_sched.ingress.request_ports import (
     Handlers,
     Limit,
     Peer,
+    Take,
     push_handler,
     reply_to,
     request_handler,
+    take_local,
+    take_local_request,
 )
 from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.ingress.stalls import Collector, TurnTimer
+from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, receive_request, refuses
+from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_request
 from ray_sched.wire.versions import ONLY_OURS, Versions
 
 log = logging.getLogger(__name__)
@@ -150,9 +156,10 @@ class IngressLoop:
             calls.history,
             calls.on_registered,
         )
+        self._readiness = Readiness((), self.mailbox.waker)
+        self._local_peers = LocalPeers(self._readiness, self._handlers, self.out.local)
         for port, socket in sockets.items():
             (self._serve if port.has_replies else self._listen)(port.number, socket)
-        self._readiness = Readiness(self._handlers, self.mailbox.waker)
         self._near = NearMark(ports.tcp(config.address, ports.FUNCTION_CALL))
         self._thread = threading.Thread(target=self._run, name="ingress-loop", daemon=True)
 
@@ -211,49 +218,55 @@ class IngressLoop:
 
     def _serve(self, port: int, socket: Socket) -> None:
         """Handle the requests of a port."""
-        requests, jobs, when_synced = self.calls.requests, self.calls.jobs, self.calls.when_synced
+        requests, jobs, when_serving = self.calls.requests, self.calls.jobs, self.calls.startup.when_serving
         forward = partial(self._forwarding.forward, port)
         handlers: dict[int, Handle] = {
             ports.CONNECT: self._on_connect,
-            ports.FUNCTION_CALL: when_synced(requests.on_call),
-            ports.DAG_CALL: when_synced(requests.on_dag_call),
+            ports.FUNCTION_CALL: when_serving(requests.on_call),
+            ports.DAG_CALL: when_serving(requests.on_dag_call),
             ports.LIST: self.calls.list_or(forward),
         }
         typed: dict[bytes, Handle] = {
-            message_types.SUBMIT: when_synced(requests.on_submit),
-            message_types.CANCELLATION: when_synced(requests.on_cancellation),
-            message_types.CREDIT: when_synced(requests.on_credit),
-            message_types.CONFIRMATION: when_synced(requests.on_confirmation),
-            message_types.LOOKUP: when_synced(requests.on_lookup),
-            message_types.LIST_JOBS: when_synced(jobs.on_list),
-            message_types.RETRY: when_synced(jobs.on_retry),
-            message_types.SCHEDULE: when_synced(jobs.on_schedule),
-            message_types.UNSCHEDULE: when_synced(jobs.on_unschedule),
-            message_types.LIST_SCHEDULES: when_synced(jobs.on_list_schedules),
-            message_types.READ_HISTORY: when_synced(jobs.on_history),
-            message_types.SET_LIMIT: when_synced(jobs.on_limit),
-            message_types.USES: when_synced(jobs.on_uses),
-            message_types.LOCATE: when_synced(requests.on_locate),
-            message_types.RELEASE: when_synced(requests.on_release),
+            message_types.SUBMIT: when_serving(requests.on_submit),
+            message_types.CANCELLATION: when_serving(requests.on_cancellation),
+            message_types.CREDIT: when_serving(requests.on_credit),
+            message_types.CONFIRMATION: when_serving(requests.on_confirmation),
+            message_types.LOOKUP: when_serving(requests.on_lookup),
+            message_types.LIST_JOBS: when_serving(jobs.on_list),
+            message_types.RETRY: when_serving(jobs.on_retry),
+            message_types.SCHEDULE: when_serving(jobs.on_schedule),
+            message_types.UNSCHEDULE: when_serving(jobs.on_unschedule),
+            message_types.LIST_SCHEDULES: when_serving(jobs.on_list_schedules),
+            message_types.READ_HISTORY: when_serving(jobs.on_history),
+            message_types.SET_LIMIT: when_serving(jobs.on_limit),
+            message_types.USES: when_serving(jobs.on_uses),
+            message_types.LOCATE: when_serving(requests.on_locate),
+            message_types.RELEASE: when_serving(requests.on_release),
             message_types.APPS: forward,
         }
         typed = {name: self._held.following(handle) for name, handle in typed.items()}
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
-        handle = handlers.get(port, forward)
-        receive: Callable[[Socket], list[bytes]] = receive_request
+        handler = partial(
+            request_handler, handlers.get(port, forward), self._limit(port), self.counts, self.counts.drop,
+            self.calls.save, typed=typed if port == ports.FUNCTION_CALL else {},
+        )  # fmt: skip
+        take: Take = take_request
         if port == ports.CONNECT:
             self._connections = Connections(socket)
-            self._handlers[self._connections.events] = self._on_connections_closed
-            receive = self._connections.receive
-        self._handlers[socket] = request_handler(
-            handle,
-            self._limit(port),
-            self.counts,
-            self.counts.drop,
-            self.calls.save,
-            receive,
-            typed if port == ports.FUNCTION_CALL else {},
-        )
+            self._add(self._connections.events, self._on_connections_closed)
+            take = self._connections.take
+        self._add(socket, handler(take))
+        if port == ports.FUNCTION_CALL:
+            self._listen_locally(port, handler(take_local_request))
+
+    def _add(self, socket: Socket, handler: Callable[[Socket, float], bool]) -> None:
+        self._handlers[socket] = handler
+        self._readiness.add(socket)
+
+    def _listen_locally(self, port: int, serve: Callable[[LocalChannel, float], bool]) -> None:
+        if self._keys is None:
+            address = ports.tcp(self._config.address, port)
+            self._local_peers.listen(address, self._limit(port).hard_bytes, serve)
 
     def _listen(self, port: int, socket: Socket) -> None:
         """Handle the messages that are pushed to a port."""
@@ -261,13 +274,13 @@ class IngressLoop:
             self._listen_to_executors(socket)
             return
         handlers: dict[int, Callable[[bytes, float], None]] = {
-            ports.CALL_QUEUE: self.calls.pushed_when_synced(self.calls.requests.on_queued_call),
+            ports.CALL_QUEUE: self.calls.startup.pushed_when_serving(self.calls.requests.on_queued_call),
             ports.SCHEDULER_UPDATE: self._on_scheduler_update,
             ports.PIN_ACCEPT: self.executors.on_pin_accept,
-            ports.CONTINUATION: self.calls.pushed_when_synced(self.calls.requests.on_continuation),
+            ports.CONTINUATION: self.calls.startup.pushed_when_serving(self.calls.requests.on_continuation),
         }
-        self._handlers[socket] = push_handler(
-            port, handlers[port], self._limit(port), self.counts, self.counts.drop
+        self._add(
+            socket, push_handler(port, handlers[port], self._limit(port), self.counts, self.counts.drop)
         )
 
     def _listen_to_executors(self, socket: Socket) -> None:
@@ -281,10 +294,10 @@ class IngressLoop:
             executors.on_closed({*connections.closed()}, now)
             return False
 
-        self._handlers[connections.events] = on_closed
-        self._handlers[socket] = push_handler(
-            port, on_status, self._limit(port), self.counts, self.counts.drop, connections.receive
-        )
+        limits = self._limit(port), self.counts, self.counts.drop
+        self._add(connections.events, on_closed)
+        self._add(socket, push_handler(port, on_status, *limits, connections.take))
+        self._listen_locally(port, push_handler(port, executors.on_status, *limits, take_local))
 
     def _bound(self, port: ports.Port) -> Socket:
         return bind(
@@ -310,12 +323,14 @@ class IngressLoop:
         next_sweep = next_tick = next_flush = 0.0
         measured_calls, measured = 0, metrics_enabled(self._config)
         readiness, calls, dispatcher = self._readiness, self.calls, self.calls.owner.dispatcher
+        timer, heartbeat_s = self._timer, self._config.constants.heartbeat_s
         try:
             while not self._stopping.is_set():
-                longest_s = POLL_S if self._is_busy() else self._config.constants.heartbeat_s
                 now = time.monotonic()
-                self._timer.between_turns(now)  # here, the measurement delays no message
-                sockets, woken = readiness.wait(max(0.0, min(longest_s, calls.due_at() - now)))
+                if now >= timer.next_at:  # here, the measurement delays no message
+                    timer.between_turns(now)
+                wait_s = min(POLL_S if self._is_busy() else heartbeat_s, calls.due_at() - now)
+                sockets, woken = readiness.wait(wait_s if wait_s > 0 else 0)
                 now = time.monotonic()
                 if now >= next_tick:
                     calls.read_clock(now)
@@ -326,9 +341,7 @@ class IngressLoop:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
                 calls.flush(now)
-                if (
-                    measured and dispatcher.sent != measured_calls
-                ):  # read the clock once for all calls of a turn
+                if measured and dispatcher.sent != measured_calls:  # one reading for all calls of a turn
                     self._turns.observe(time.monotonic() - now, dispatcher.sent - measured_calls)
                     measured_calls = dispatcher.sent
                 self._events.flush_if_due(now)
@@ -339,7 +352,7 @@ class IngressLoop:
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:
                     self._tick(now)
-                    next_tick = now + self._config.constants.heartbeat_s
+                    next_tick = now + heartbeat_s
                 if now >= next_flush:
                     self._flush_statistics()
                     next_flush = now + self._config.constants.flush_period_s
@@ -350,6 +363,7 @@ class IngressLoop:
                 self._on_failure()
         finally:
             self._writer.close(0.0)
+            self._local_peers.close(LINGER_MS / 1000)
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
@@ -377,9 +391,9 @@ class IngressLoop:
         self.calls.save()
         self.calls.executors.flush(now)
 
-    def _is_busy(self) -> bool:
+    def _is_busy(self) -> object:
         """Return whether something is due soon, even if no messages come."""
-        return bool(self.calls.is_due or len(self._forwarding) or self._events.is_due or self.out.is_due)
+        return self.calls.is_due or len(self._forwarding) or self._events.is_due or self.out.has_work
 
     def _close(self) -> None:
         """Free the ports."""
@@ -436,8 +450,9 @@ class IngressLoop:
         self.calls.save()
         self._held.on_reply(peer, reply.body)
         reply_to(peer, reply, self.counts.drop)
-        if has_message(peer[0]):  # sending may have consumed the signal for it
-            self._readiness.check(peer[0])
+        socket = peer[0]
+        if not isinstance(socket, LocalChannel) and has_message(socket):  # sending may consume its signal
+            self._readiness.check(socket)
 
     def _on_scheduler_update(self, body: bytes, now: float) -> None:
         parse(internal_pb2.SchedulerStatus, body)
@@ -459,9 +474,9 @@ class IngressLoop:
             if known is not None:
                 self.mailbox.put(lambda now: self.calls.learn_executors(known, now))
 
-        if not self.calls.knows_dags:
+        if DAGS in self.calls.startup.lacks:
             self._worker.ask(self._scheduler, "whole_update", (), got_dags)
-        if not self.calls.knows_executors:
+        if EXECUTORS in self.calls.startup.lacks:
             self._worker.ask(self._policy, "known", (), got_executors)
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
@@ -503,6 +518,6 @@ class IngressLoop:
         threading.Thread(target=remove, name="shared-values", daemon=True).start()
 
     def _flush_statistics(self) -> None:
-        batch = self.calls.owner.dispatcher.arrivals.take()
+        batch = self.calls.owner.books.arrivals.take()
         if batch is not None:
             self._worker.notify(self._stats, "record", batch)

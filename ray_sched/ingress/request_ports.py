@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import zmq
@@ -18,6 +19,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.readiness import Socket, has_message
 from ray_sched.wire.sockets import (
     DONTWAIT,
@@ -25,8 +27,9 @@ from ray_sched.wire.sockets import (
     MONITOR_EVENT,
     receive,
     receive_part,
-    receive_request,
     send_part,
+    take_message,
+    take_request,
 )
 
 log = logging.getLogger(__name__)
@@ -44,12 +47,14 @@ waiting. So a turn's first group is half of its usual number of replies, and lat
 
 Drop = Callable[[str, object], None]
 """Count and log a message that is ignored: its kind, and why."""
-Handlers = dict[Any, Callable[[Socket, float], bool]]
+Handlers = dict[Any, Callable[[Any, float], bool]]
 """By socket: a function that handles its messages, given the monotonic time, and returns True if there may be
 more."""
 
+Take = Callable[[Any], "list[bytes] | None"]
+"""Returns the parts of the next message of a socket or a local channel; None if there is none."""
 
-Peer = tuple[Socket, list[bytes], bool]
+Peer = tuple[Socket | LocalChannel, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
 AnyReply = Reply | bytes
 """A reply without a reason may be just bytes, because making a named tuple takes longer."""
@@ -96,85 +101,80 @@ class Limit(NamedTuple):
         )
 
 
+def take_local(channel: LocalChannel) -> list[bytes] | None:
+    return channel.received.popleft() if channel.received else None
+
+
+def take_local_request(channel: LocalChannel) -> list[bytes] | None:
+    """Return a request as a ROUTER socket does. The channel names the sender, so the identity is empty."""
+    return [b"", *channel.received.popleft()] if channel.received else None
+
+
 def request_handler(
     handle: Callable[[bytes, Peer, float], AnyReply | None],
     limit: Limit,
     counts: Counter[str],
     drop: Drop,
     before_replies: Callable[[], None] = lambda: None,
-    receive_request: Callable[[Socket], list[bytes]] = receive_request,
+    take: Take = take_request,
     typed: Mapping[bytes, Callable[[bytes, Peer, float], AnyReply | None]] = {},
-) -> Callable[[Socket, float], bool]:
-    """Return the function for a ROUTER socket with REQ peers.
+) -> Callable[[Any, float], bool]:
+    """Return the function for a ROUTER socket with REQ peers, or for the local channels of such a port.
 
     `handle` returns the reply, or None if it comes later. `before_replies` is called before each group of
     replies. `typed` has the handlers of our own messages (see `wire/message_types.py`).
     """
     max_bytes, handlers = limit.max_bytes, {WANTS_REASON: handle, **typed}
+    replies: list[tuple[Peer, AnyReply]] = []
+    usual = 1.0  # replies in a turn, on average
+    sent = 0  # replies in this turn
 
-    def send(replies: list[tuple[Peer, AnyReply]]) -> None:
+    def on_request(socket: Any, frames: list[bytes], now: float) -> None:
+        try:
+            end = frames.index(b"", 1) + 1  # as in a REP socket, the envelope ends with the first empty frame
+        except ValueError:
+            drop("no_envelope", "a request without an empty delimiter frame")
+            return
+        parts = len(frames) - end
+        wants_reason = parts > 1 and frames[end + 1] in handlers
+        peer = socket, frames[:end], wants_reason
+        try:
+            if parts != 1 + wants_reason:
+                raise BadMessageError(f"a request of {parts} parts: send one")
+            if len(body := frames[end]) > max_bytes:
+                raise limit.exceeded(len(body))
+            reply = (handlers[frames[-1]] if wants_reason else handle)(body, peer, now)
+        except RaySchedError as error:
+            reply = refused = refusal(error)
+            count_refusal(counts, refused)
+        except Exception as error:  # a bug: it fails only this request
+            log.exception("a request failed")
+            counts["failed"] += 1
+            reply = refusal(error)
+        if reply is not None:
+            replies.append((peer, reply))
+            first = min(usual / 2 - 0.1, REPLIES_TOGETHER // 2)
+            if len(replies) >= min(first + sent, REPLIES_TOGETHER):
+                send_replies()
+
+    def send_replies() -> None:
+        nonlocal sent
         before_replies()
         for peer, reply in replies:
             reply_to(peer, reply, drop)
+        sent += len(replies)
         replies.clear()
 
-    usual = 1.0  # requests in a turn, on average
-
-    def on_readable(socket: Socket, now: float) -> bool:
-        nonlocal usual
-        together = min(int(usual / 2 + 0.9), REPLIES_TOGETHER // 2)
-        last = int(usual)
-        replied = exhausted = False
-        until = time.monotonic() + TURN_S
-        replies: list[tuple[Peer, AnyReply]] = []
-        for number in range(MAX_MESSAGES):
-            try:
-                if number == last and not has_message(socket):
-                    exhausted = True
-                    break
-                frames = receive_request(socket)
-            except zmq.Again:
-                exhausted = True
-                break
-            # As in a REP socket, the envelope ends with the first empty frame.
-            try:
-                end = frames.index(b"", 1) + 1
-            except ValueError:
-                drop("no_envelope", "a request without an empty delimiter frame")
-                continue
-            body = frames[end:]
-            handler = handlers.get(body[1]) if len(body) > 1 else None
-            wants_reason = handler is not None
-            peer = socket, frames[:end], wants_reason
-            reply: AnyReply | None
-            try:
-                if len(body) != 1 + wants_reason:
-                    raise BadMessageError(f"a request of {len(body)} parts: send one")
-                if len(body[0]) > max_bytes:
-                    raise limit.exceeded(len(body[0]))
-                reply = (handler or handle)(body[0], peer, now)
-            except RaySchedError as error:
-                reply = refused = refusal(error)
-                count_refusal(counts, refused)
-            except Exception as error:  # a bug: it fails only this request
-                log.exception("a request failed")
-                counts["failed"] += 1
-                reply = refusal(error)
-            if reply is not None:
-                replies.append((peer, reply))
-                if len(replies) == together:
-                    send(replies)
-                    replied = True
-                    together = min(2 * together, REPLIES_TOGETHER)
-            if time.monotonic() > until:
-                break
-        if number:
-            usual += (number - usual) / 8
+    def on_readable(socket: Any, now: float) -> bool:
+        nonlocal usual, sent
+        has_more = _handle_some(take, on_request, socket, now)
         if replies:
-            send(replies)
-            replied = True
-        # Sending may have consumed the signal that a new message is there (see `Readiness`).
-        return not exhausted or (replied and has_message(socket))
+            send_replies()
+            # Sending may have consumed the signal that a new message is there (see `Readiness`).
+            has_more = has_more or (type(socket) is not LocalChannel and has_message(socket))
+        if sent:
+            usual, sent = usual + (sent - usual) / 8, 0
+        return has_more
 
     return on_readable
 
@@ -185,50 +185,53 @@ def push_handler(
     limit: Limit,
     counts: Counter[str],
     drop: Drop,
-    receive: Callable[[Socket], list[bytes]] = receive,
-) -> Callable[[Socket, float], bool]:
-    """Return the function for a PULL socket."""
+    take: Take = take_message,
+) -> Callable[[Any, float], bool]:
+    """Return the function for a PULL socket, or for the local channels of such a port."""
     max_bytes = limit.max_bytes
 
-    def on_readable(socket: Socket, now: float) -> bool:
-        until = time.monotonic() + TURN_S
-        for number in range(MAX_MESSAGES):
-            if number and time.monotonic() > until:
-                break
-            try:
-                if number == 1 and not has_message(socket):
-                    return False
-                frames = receive(socket)
-            except zmq.Again:
-                return False
-            try:
-                if len(frames) != 1:
-                    raise BadMessageError(f"a message of {len(frames)} parts: send one")
-                if len(frames[0]) > max_bytes:
-                    raise limit.exceeded(len(frames[0]))
-                handle(frames[0], now)
-            except RaySchedError as error:
-                drop(f"port_{port}", error)
-            except Exception as error:  # a bug: it costs only this message
-                log.exception("a message on port %d failed", port)
-                counts["failed"] += 1
-                drop(f"port_{port}", error)
-        return True
+    def on_message(socket: Any, frames: list[bytes], now: float) -> None:
+        try:
+            if len(frames) != 1:
+                raise BadMessageError(f"a message of {len(frames)} parts: send one")
+            if len(frames[0]) > max_bytes:
+                raise limit.exceeded(len(frames[0]))
+            handle(frames[0], now)
+        except RaySchedError as error:
+            drop(f"port_{port}", error)
+        except Exception as error:  # a bug: it costs only this message
+            log.exception("a message on port %d failed", port)
+            counts["failed"] += 1
+            drop(f"port_{port}", error)
 
-    return on_readable
+    return partial(_handle_some, take, on_message)
+
+
+def _handle_some(
+    take: Take, handle: Callable[[Any, list[bytes], float], None], socket: Any, now: float
+) -> bool:
+    """Handle the messages of a socket for one turn. Return True if there may be more."""
+    began, count = time.monotonic(), 0
+    while (frames := take(socket)) is not None:
+        handle(socket, frames, now)
+        count += 1
+        if count == MAX_MESSAGES or time.monotonic() - began > TURN_S:
+            return True
+    return False
 
 
 def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> None:
     socket, envelope, wants_reason = peer
     body, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
+    parts = [*envelope, body, reason.encode()] if wants_reason else [*envelope, body]
+    if isinstance(socket, LocalChannel):
+        if not socket.send(parts[1:]):
+            drop("reply", "the client has gone, or reads no replies")
+        return
     try:
-        for part in envelope:
+        for part in parts[:-1]:
             send_part(socket, part, DONTWAIT_SNDMORE)
-        if wants_reason:
-            send_part(socket, body, DONTWAIT_SNDMORE)
-            send_part(socket, reason.encode(), DONTWAIT)
-        else:
-            send_part(socket, body, DONTWAIT)
+        send_part(socket, parts[-1], DONTWAIT)
     except zmq.ZMQError as error:
         drop("reply", error)
 
@@ -250,17 +253,15 @@ class Connections:
         self.latest = -1
         """The connection of the latest message."""
 
-    def receive(self, server: Socket) -> list[bytes]:
-        """Receive a message like `sockets.receive`, and note its connection in `latest`."""
+    def take(self, server: Socket) -> list[bytes] | None:
+        """Take a message like `sockets.take_message`, and note its connection in `latest`."""
+        if not has_message(server):
+            return None
         first = receive_part(server, DONTWAIT, False)
         self.latest = int(first.get(zmq.SRCFD))
         return receive(server, first.bytes) if first.more else [first.bytes]
 
     def closed(self) -> Iterator[int]:
         """Yield the connections that were closed since the last call."""
-        while True:
-            try:
-                event, *_ = receive(self.events)
-            except zmq.Again:
-                return
-            yield MONITOR_EVENT.unpack(event)[1]
+        while (event := take_message(self.events)) is not None:
+            yield MONITOR_EVENT.unpack(event[0])[1]

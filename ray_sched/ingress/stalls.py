@@ -24,13 +24,13 @@ class TurnTimer:
 
     def __init__(self) -> None:
         self.total_s = self.longest_s = 0.0
-        self._next_at = 0.0
+        self.next_at = 0.0
+        """When `between_turns` should be called again."""
 
     def between_turns(self, now: float) -> None:
-        if now >= self._next_at:
-            total_s = time.thread_time()
-            self.longest_s = max(self.longest_s, total_s - self.total_s)
-            self.total_s, self._next_at = total_s, now + PRECISION_S
+        total_s = time.thread_time()
+        self.longest_s = max(self.longest_s, total_s - self.total_s)
+        self.total_s, self.next_at = total_s, now + PRECISION_S
 
 
 class Collector:

@@ -121,5 +121,5 @@ class SimulatedGroup:
         self.table.remove_silent(now)
         self._owner.tick(now)
         self._owner.handed_over.expire(now, lambda address: False)
-        self._dispatcher.arrivals.take()
+        self._owner.books.arrivals.take()
         self._flush()

@@ -15,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "loading", "setup_times", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "loading", "setup_times", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class ThreadStatus(_message.Message):
     SERVES_OURS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
+    STATE_NUMBER_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     LEAST_DEPTH_FIELD_NUMBER: _ClassVar[int]
     TAKES_ANY_FIELD_NUMBER: _ClassVar[int]
@@ -57,6 +58,7 @@ class ThreadStatus(_message.Message):
     serves_ours: bool
     session: int
     pid: int
+    state_number: int
     open: int
     least_depth: int
     takes_any: bool
@@ -76,7 +78,7 @@ class ThreadStatus(_message.Message):
     kept: _containers.RepeatedCompositeFieldContainer[_calls_pb2.KeptBlob]
     reads_stored_arguments: bool
     is_ending: bool
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., loading: _Optional[str] = ..., setup_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ...) -> None: ...
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., loading: _Optional[str] = ..., setup_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds", "is_first", "has_failed")

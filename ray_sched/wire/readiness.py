@@ -1,4 +1,4 @@
-"""Waiting for many ZeroMQ sockets at once, and waking the thread that waits.
+"""Waiting for many sockets at once, and waking the thread that waits.
 
 Linux has `epoll` and `eventfd`. macOS and Windows have neither, and only clients run there. gevent removes
 `epoll`, possibly after this module was imported.
@@ -13,12 +13,13 @@ import selectors
 import socket as sockets
 import threading
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final, Protocol
 
 import zmq
 import zmq.backend
 
 READABLE: Final = getattr(select, "EPOLLIN", 1)
+ONCE: Final = getattr(select, "EPOLLET", 0)
 
 Socket = zmq.Socket[bytes]
 
@@ -102,68 +103,91 @@ class _Selector:
         self._selector.close()
 
 
+class _Stream(Protocol):
+    def fileno(self) -> int: ...
+
+
 class Readiness:
     """Finds the sockets that may have messages, at a cost that does not grow with their number.
 
     The file descriptor of a ZeroMQ socket becomes readable once after something happened to the socket.
     Sending or receiving resets it, even if messages are left. So the caller has to read a socket until it is
     empty, and to call `check` for sockets that it used otherwise. (See ZMQ_FD in the ZeroMQ manual.)
+
+    A stream, such as a local channel, is found for as long as it has unread bytes.
     """
 
     def __init__(self, sockets: Iterable[Socket], waker: Waker) -> None:
         self._epoll = select.epoll() if has_epoll() else _Selector()
-        self._by_fd: dict[int, Socket] = {}
-        self.unread: dict[Socket, None] = {}
+        self._by_fd: dict[int, Any] = {waker.fileno(): waker}
+        self._signalling: dict[Any, None] = {}
+        """The sockets whose descriptors signal only once."""
+        self.unread: dict[Any, None] = {}
         """Sockets that may have messages although their descriptors are not readable."""
         for socket in sockets:
             self.add(socket)
         self._waker = waker
-        self._wake_fd = waker.fileno()
-        self._epoll.register(self._wake_fd, READABLE)
+        self._epoll.register(waker.fileno(), READABLE)
 
     def fileno(self) -> int:
         """Return a descriptor that is readable when `poll` has something; -1 without `epoll`."""
         return self._epoll.fileno()
 
     def add(self, socket: Socket) -> None:
-        fd = int(socket.getsockopt(zmq.FD))
+        self.add_signalling(socket, int(socket.getsockopt(zmq.FD)), READABLE)
+
+    def add_signalling(self, socket: object, fd: int, events: int = READABLE | ONCE) -> None:
+        """Add a socket that is found once after each event, as a ZeroMQ socket is."""
         self._by_fd[fd] = socket
-        self._epoll.register(fd, READABLE)
-        self.unread[socket] = None
+        self._epoll.register(fd, events)
+        self.unread[socket] = self._signalling[socket] = None
 
     def remove(self, socket: Socket) -> None:
         """Forget a socket that is going to be closed."""
-        fd = int(socket.getsockopt(zmq.FD))
+        self._forget(socket, int(socket.getsockopt(zmq.FD)))
+        del self._signalling[socket]
+
+    def add_stream(self, stream: _Stream) -> None:
+        """Add a stream. Any thread may call this."""
+        self._by_fd[stream.fileno()] = stream
+        self._epoll.register(stream.fileno(), READABLE)
+
+    def remove_stream(self, stream: _Stream) -> None:
+        """Forget a stream that is going to be closed."""
+        self._forget(stream, stream.fileno())
+
+    def _forget(self, socket: object, fd: int) -> None:
         del self._by_fd[fd]
         self._epoll.unregister(fd)
         self.unread.pop(socket, None)
 
-    def check(self, socket: Socket) -> None:
+    def check(self, socket: object) -> None:
         """Return this socket from the next `wait`."""
         self.unread[socket] = None
 
     def check_all(self) -> None:
-        self.unread.update(dict.fromkeys(self._by_fd.values()))
+        """Return all sockets whose signal may have been missed from the next `wait`."""
+        self.unread.update(self._signalling)
 
-    def wait(self, timeout_s: float | None) -> tuple[list[Socket], bool]:
+    def wait(self, timeout_s: float | None) -> tuple[dict[Any, None], bool]:
         """Return the sockets to read, and whether the waker was woken."""
-        return self.take(self.poll(timeout_s))
+        return self.take(self._epoll.poll(0 if self.unread else timeout_s))
 
     def poll(self, timeout_s: float | None) -> list[tuple[int, int]]:
         """Wait as `wait` does, but change nothing, so that other threads may use the sockets meanwhile."""
         return self._epoll.poll(0 if self.unread else timeout_s)
 
-    def take(self, polled: list[tuple[int, int]]) -> tuple[list[Socket], bool]:
+    def take(self, polled: list[tuple[int, int]]) -> tuple[dict[Any, None], bool]:
         """Return the sockets to read after `poll`, and whether the waker was woken."""
         ready, self.unread = self.unread, {}
-        woken = False
         for fd, _ in polled:
-            if fd == self._wake_fd:
-                self._waker.clear()
-                woken = True
-            else:
+            if fd in self._by_fd:  # another thread may have removed it since
                 ready[self._by_fd[fd]] = None
-        return list(ready), woken
+        if self._waker not in ready:
+            return ready, False
+        del ready[self._waker]
+        self._waker.clear()
+        return ready, True
 
     def close(self) -> None:
         self._epoll.close()

@@ -1,4 +1,4 @@
-"""ZeroMQ, the one transport of messages: contexts, receiving without waiting, channels, and bound ports.
+"""ZeroMQ: contexts, receiving without waiting, channels, and bound ports.
 
 A sender has one connection to each peer, so its messages arrive in order. Messages are lost only if that
 connection breaks.
@@ -27,7 +27,7 @@ import zmq.backend
 from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import tcp
-from ray_sched.wire.readiness import Socket
+from ray_sched.wire.readiness import Socket, has_message
 
 HIGH_WATER_MARK: Final = 10_000
 """How many messages may wait in a socket."""
@@ -90,6 +90,16 @@ def receive(socket: Socket, *first: bytes) -> list[bytes]:
 def receive_request(socket: Socket) -> list[bytes]:
     """As `receive`, for a ROUTER socket: its first part, the sender's identity, is never the last one."""
     return receive(socket, receive_part(socket, DONTWAIT))
+
+
+def take_message(socket: Socket) -> list[bytes] | None:
+    """Return all parts of the next message; None if there is none."""
+    return receive(socket) if has_message(socket) else None
+
+
+def take_request(socket: Socket) -> list[bytes] | None:
+    """As `take_message`, for a ROUTER socket."""
+    return receive_request(socket) if has_message(socket) else None
 
 
 def receive_batch(socket: Socket, most: int = BATCH, most_bytes: float = float("inf")) -> list[bytes]:

@@ -54,6 +54,8 @@ def check_calls(owner: CallOwner) -> None:
     in_sessions = [call for session in owner.sessions.by_address.values() for call in session.calls.values()]
     assert {*in_sessions} == {call for call in calls if isinstance(call.state, Sent)}
     assert all(count > 0 for call in calls for count in call.holders.values())
+    routes = owner.dispatcher.routes
+    assert all(route == routes.work_out(target) for target, route in routes.items()), "no route is outdated"
     assert not unheld(owner), "a call without holders is gone"
 
 

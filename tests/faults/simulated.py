@@ -384,7 +384,7 @@ class Simulation:
         yield from (each for each in processes if not each.is_settled)
         if self.world.jobs and not self.world.jobs.is_settled:
             yield self.world.jobs
-        if not ingress.is_up or not ingress.handler.synced.is_set() or ingress.unwritten:
+        if not ingress.is_up or not ingress.handler.startup.serving.is_set() or ingress.unwritten:
             yield ingress
         yield from (link for link in self.world.links.values() if link.messages)
         for id, may_lack_arguments, state in table.open_calls(ingress.handler.owner):

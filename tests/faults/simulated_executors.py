@@ -4,6 +4,7 @@ place of their threads. Original ones have the real queue, which joins schedules
 from __future__ import annotations
 
 import marshal
+import zlib
 from typing import Any, Final
 
 from ray_sched.core.calls.blobs import blob_name
@@ -187,8 +188,11 @@ class Executor(_AnyExecutor):
             origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending,
             reads_stored_arguments=True, **of_blobs,
         )  # fmt: skip
-        self._load.fill(
-            status, lambda: self.queue.queued_from(self._load.least_depth) + len(self._busy), world.now
+        self._load.fill_state(status)
+        if not of_blobs and self.pid % 3:  # some processes do without the number, as those of 0.3 do
+            status.state_number = zlib.crc32(status.SerializeToString()) + 1
+        self._load.fill_runs(
+            status, self.queue.queued_from(self._load.least_depth) + len(self._busy), world.now
         )
         for _, of_session in self.outcomes.take(world.now):
             self.send(world.ingress, world.ingress.on_status, self, status.SerializeToString() + of_session)

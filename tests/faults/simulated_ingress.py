@@ -15,6 +15,7 @@ from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
+from ray_sched.ingress.startup import EXECUTORS
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
 from tests.faults import simulated_table as table
@@ -71,7 +72,7 @@ class Ingress(Process, ingress.Ingress):
         if self.is_up:
             world = self.world
             world.seen["the Ingress is killed"] += 1
-            if self.handler.knows_executors:
+            if EXECUTORS not in self.handler.startup.lacks:
                 self._known = self.handler.executors.statuses() if world.rng.random() < 0.8 else []
             self.kill()
             world.after(world.rng.choice([0.1, 0.5, 2.0]), self.start)
@@ -94,7 +95,7 @@ class Ingress(Process, ingress.Ingress):
         except Killed:
             self.die()
             return
-        if handler.executors.is_restored:
+        if handler.startup.is_restored:
             unheld = table.without_holders(handler.owner)
             require(not unheld, "a call without holders is gone", unheld)
         if handler.owner.pacing.lines:
@@ -143,12 +144,14 @@ class Ingress(Process, ingress.Ingress):
         self.handler.executors.on_status(body, self.world.now)
 
     def on_continuation(self, body: bytes) -> None:
-        self.handler.pushed_when_synced(self.handler.requests.on_continuation)(body, self.world.now)
+        self.handler.startup.pushed_when_serving(self.handler.requests.on_continuation)(body, self.world.now)
 
     def on_request(self, method: str, body: bytes, peer: Peer) -> None:
         """`method` is one of `CallRequests` or `JobHandler`."""
         requests, jobs = self.handler.requests, self.handler.jobs
-        handle = self.handler.when_synced(getattr(requests if hasattr(requests, method) else jobs, method))
+        handle = self.handler.startup.when_serving(
+            getattr(requests if hasattr(requests, method) else jobs, method)
+        )
         try:
             reply = handle(body, peer, self.world.now)
         except RaySchedError as error:

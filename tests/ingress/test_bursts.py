@@ -237,7 +237,10 @@ def test_calls_wait_for_as_long_as_a_restart_takes(heads: Heads, monkeypatch: py
     handler: CallHandler = head.handler
     submit = pb.Submit(batches=[pb.Batch(header=header().raw, ids=["new"], arguments=[b""])])
     head.replies.clear()
-    assert handler.when_synced(handler.requests.on_submit)(submit.SerializeToString(), PEER, head.now) is None
+    assert (
+        handler.startup.when_serving(handler.requests.on_submit)(submit.SerializeToString(), PEER, head.now)
+        is None
+    )
     while not handler.takes_calls:
         head.now += 10.0
         handler.sweep(head.now)
@@ -255,7 +258,7 @@ def test_the_journal_is_complete_at_each_slice_of_a_snapshot(heads: Heads) -> No
         add_calls(head, SLICE, first, name="f" * 100, function=bytes(2**20))
     size = head.files.journal.size
     head.handler.tick(head.now)
-    while head.handler.work:
+    while head.handler.work.begun:
         slices += 1
         for id in ids(OTHER, 3, 600 * slices % (4 * SLICE)):
             head.owner.cancel(id, pb.Cancellation.WAITING, head.now)

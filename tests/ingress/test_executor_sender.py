@@ -173,10 +173,10 @@ def test_an_unpin_does_not_reach_the_successor_of_its_executor(sender: Sender) -
     sender.out.unpin(FULL, b"for the old one", 100.0)
     for seconds, is_due in ((0.0, True), (UNPIN_S, False)):
         sender.flush(100.0 + seconds)
-        assert sender.out.is_due == is_due
+        assert sender.out.has_work == is_due
     unpins = sender.executor("unpin", 5)
     sender.out.unpin(FULL, b"for the new one", 110.0)
-    while sender.out.is_due:
+    while sender.out.has_work:
         sender.flush(110.0)
     assert unpins.recv() == b"for the new one"
 

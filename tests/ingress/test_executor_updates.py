@@ -12,6 +12,7 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.errors import BadMessageError, NoResourcesError
+from ray_sched.ingress.startup import BEHIND
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2
 from tests.ingress import handlers
@@ -24,6 +25,7 @@ class Ingress:
     def __init__(self, folder: Path, **config: Any) -> None:
         self.around = handlers.Ingress(folder, **config)
         self.handler, self.executors = self.around.handler, self.around.handler.executors
+        self.handler.startup.phase = BEHIND
         self.executors.on_restored(1000.0)
         self.ended: list[Address] = []
         self.handler.owner.handed_over.on_executor_ended = lambda address, now: self.ended.append(address)

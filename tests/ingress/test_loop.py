@@ -56,7 +56,7 @@ class Setting:
         self.in_loop(lambda now: self.loop.calls.learn(Update(1, 0, True, dags), now))
         known = [(Status(self.host, 0, ("f",)), time.monotonic())], dict[str, list[str]]()
         self.in_loop(lambda now: self.loop.calls.learn_executors(known, now))
-        assert self.loop.calls.synced.wait(WAIT_S)
+        assert self.loop.calls.startup.serving.wait(WAIT_S)
 
     def in_loop(self, act: Callable[[float], None]) -> None:
         self.loop.mailbox.put(act)

@@ -155,7 +155,9 @@ class SchedulerWorld(World):
         self._carry_out(self.pinning.create(message.name, requests, self.now)[1])
 
     def do_delete(self, name: str) -> None:
+        self.owner.books.update()
         del self.dags[name], self.plans[name]
+        self.dispatcher.routes.clear()
         self._carry_out(self.pinning.release(name, self.now))
 
     def do_restart(self) -> None:
@@ -290,7 +292,7 @@ class SchedulerWorld(World):
 
     def do_statistics(self) -> None:
         """Show which calls were counted since the last time."""
-        batch = self.dispatcher.arrivals.take()
+        batch = self.owner.books.arrivals.take()
         if batch is not None:
             self._say(f"functions: {batch.functions}, seconds between calls of DAGs: {batch.dags}")
 

@@ -31,8 +31,13 @@ def _fail(message: str) -> None:
 class _Sender:
     """Passes each message to the `Ingress` at once, so no channel is ever full."""
 
+    has_work = False
+
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
+
+    def has_local_channel(self, address: Address) -> bool:
+        return False
 
     def flush(self, now: float) -> list[Any]:
         return []

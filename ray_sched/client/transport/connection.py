@@ -4,7 +4,8 @@ Each thread sends its own requests. A thread that waits for a result also receiv
 saves a switch between threads for each call. While no thread waits, the connection's own thread receives.
 
 Usually there is a connection for each port of the scheduler, and the scheduler sends results to an address of
-this machine. With `relay_port`, everything goes over a single connection to the relay (see `link.py`).
+this machine. If the scheduler runs on this machine, calls and their results share a local channel. With
+`relay_port`, everything goes over a single connection to the relay (see `link.py`).
 """
 
 from __future__ import annotations
@@ -30,10 +31,18 @@ import zmq
 
 from ray_sched.blobs.shared_memory import is_near
 from ray_sched.client.transport.deadlines import Deadlines
-from ray_sched.client.transport.link import Link, PortSocket, RelayedPortSocket, take_messages
+from ray_sched.client.transport.link import Link
+from ray_sched.client.transport.port_sockets import (
+    LocalPortSocket,
+    PortSocket,
+    RelayedPortSocket,
+    ZeroMqPortSocket,
+    take_messages,
+)
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
@@ -111,6 +120,8 @@ class Connection:
                 self._address = keys.address_with_key(address)
         self._lock = threading.Lock()
         self._ports: dict[int, PortSocket] = {}
+        self._local: LocalPortSocket
+        """Set if calls take a local channel."""
         self._has_unsent = False
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
@@ -187,8 +198,7 @@ class Connection:
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
                 self._has_unsent = True
-            if to.unsent or timeout_s < IDLE_S or has_message(to.socket):
-                self._readiness.check(to.socket)
+            if to.is_readable() or to.unsent or timeout_s < IDLE_S:
                 self._wake.wake()
 
     def request(
@@ -373,7 +383,9 @@ class Connection:
             if self._has_unsent:
                 self._send_unsent()
             for socket in self._readiness.take(polled)[0]:
-                if take_messages(socket, messages):
+                if type(socket) is LocalChannel:
+                    self._local.take(messages)
+                elif take_messages(socket, messages):
                     self._readiness.check(socket)
             if self._link is not None and messages:
                 messages = self._link.take(messages)
@@ -418,12 +430,14 @@ class Connection:
 
     def _send_unsent(self) -> None:
         blocked: set[PortSocket] = set()
+        if (calls := self._ports.get(FUNCTION_CALL)) is not None and calls.is_replaced():
+            self._connect_over_tcp(FUNCTION_CALL).unsent = calls.unsent
         waiting = [port for port in self._ports.values() if port.unsent]
         while waiting:  # one request of each port at a time: they may share a connection
             for port in waiting:
                 if port.send(next(iter(port.unsent.values()))):
                     port.unsent.popitem(last=False)
-                    self._readiness.check(port.socket)
+                    port.is_readable()
                 else:
                     self._next_due = time.monotonic() + RESEND_S
                     blocked.add(port)
@@ -516,8 +530,16 @@ class Connection:
 
     def _connect(self, port: int) -> PortSocket:
         if self._link is not None:
-            relayed = self._ports[port] = RelayedPortSocket(self._link, port)
+            relayed = self._ports[port] = RelayedPortSocket(self._link, port, self._readiness)
             return relayed
+        if port == FUNCTION_CALL and self._keys is None:
+            local = LocalPortSocket(tcp(self._ip, port), self._address, self._readiness)
+            if local.connect():
+                self._local = self._ports[port] = local
+                return local
+        return self._connect_over_tcp(port)
+
+    def _connect_over_tcp(self, port: int) -> PortSocket:
         socket: Socket = self._context.socket(zmq.DEALER)
         socket.linger = 0
         # Without a connection, requests wait in `unsent`. ZeroMQ would send them even after their time-out.
@@ -530,7 +552,7 @@ class Connection:
         except zmq.ZMQError as error:
             socket.close(0)
             raise NotRunningError(f"cannot connect to {tcp(self._ip, port)}: {error}") from error
-        connected = self._ports[port] = PortSocket(socket)
+        connected = self._ports[port] = ZeroMqPortSocket(socket, self._readiness)
         self._readiness.add(socket)
         return connected
 
@@ -552,6 +574,8 @@ class Connection:
             self._authenticator.close()
             if self._link is not None:
                 self._link.close()
+            for port in self._ports.values():
+                port.close()
             self._context.destroy(0)
             self._readiness.close()
             if self._own_epoll is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -13,7 +12,7 @@ import zmq
 
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import RELAY, tcp
-from ray_sched.wire.readiness import Socket, has_message
+from ray_sched.wire.readiness import has_message
 from ray_sched.wire.relay_protocol import (
     FROM_SCHEDULER,
     GOODBYE,
@@ -22,7 +21,7 @@ from ray_sched.wire.relay_protocol import (
     Message,
     RelaySession,
 )
-from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, send_part
+from ray_sched.wire.sockets import DONTWAIT, send_part
 
 GOODBYE_MS: Final = 200
 """How long the end of a client waits until its last message is sent."""
@@ -37,9 +36,6 @@ OPTIONS: Final = {
     "CONNECT_TIMEOUT": 3000,
     "TCP_MAXRT": 30_000,
 }
-
-BATCH: Final = 256
-"""Messages that are taken from one socket before the next one."""
 
 
 class Link:
@@ -126,42 +122,3 @@ class Link:
             send_part(self.socket, message, DONTWAIT)
         except zmq.Again:  # the connection is closed, and what is unconfirmed will be sent over the next one
             self.is_open = False
-
-
-class PortSocket:
-    """The connection to a port of the scheduler."""
-
-    def __init__(self, socket: Socket) -> None:
-        self.socket = socket
-        self.unsent: OrderedDict[int, list[bytes]] = OrderedDict()
-        """Requests that ZeroMQ has not taken yet, by number."""
-
-    def send(self, frames: list[bytes]) -> bool:
-        try:
-            for frame in frames[:-1]:
-                send_part(self.socket, frame, DONTWAIT_SNDMORE)
-            send_part(self.socket, frames[-1], DONTWAIT)
-        except zmq.Again:
-            return False
-        return True
-
-
-class RelayedPortSocket(PortSocket):
-    """A port of the scheduler that is reached through the relay."""
-
-    def __init__(self, link: Link, port: int) -> None:
-        super().__init__(link.socket)
-        self._link = link
-        self._port = b"%d" % port
-
-    def send(self, frames: list[bytes]) -> bool:
-        return self._link.has_room and self._link.send(self._port, frames)
-
-
-def take_messages(socket: Socket, messages: list[list[bytes]]) -> bool:
-    """Add up to `BATCH` waiting messages to the list. Return whether there may be more."""
-    for _ in range(BATCH):
-        if not has_message(socket):
-            return False
-        messages.append(receive(socket))
-    return True

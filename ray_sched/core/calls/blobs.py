@@ -176,7 +176,7 @@ class Blobs:
         self._keeping: dict[Blob, None] = {}
         self._lingering: deque[tuple[float, Blob]] = deque()
         """The blobs of stored results, each with the time at which to check its holders."""
-        self._to_remove = defaultdict[str, list[str]](list)
+        self.to_remove = defaultdict[str, list[str]](list)
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
         self._makers: set[str] = set()
@@ -220,7 +220,7 @@ class Blobs:
         self._settle(blob)
         for ip in blob.machines:
             del self.machines[ip].blobs[blob]
-            self._to_remove[ip].append(blob.name)
+            self.to_remove[ip].append(blob.name)
         if blob.key or (blob.asked and not blob.write):  # the answer to `keep` may be lost
             self._effects.removals.append(BLOBS + blob.name)
         blob.machines, blob.key = {}, ""
@@ -425,7 +425,7 @@ class Blobs:
             if (blob := self._by_name.get(name)) is not None:
                 self.copy_to(blob, ip, now)
             elif name.removesuffix(COPY).partition("-")[2] not in running:
-                self._to_remove[ip].append(name)
+                self.to_remove[ip].append(name)
 
     def may_leave(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
         """Return whether an idle executor may leave. If it may, mark it as leaving.
@@ -489,8 +489,8 @@ class Blobs:
 
     def flush(self) -> None:
         """Send each machine the names of the blobs to remove."""
-        while self._to_remove:
-            ip, names = self._to_remove.popitem()
+        while self.to_remove:
+            ip, names = self.to_remove.popitem()
             if (machine := self.machines.get(ip)) is not None and machine.sessions:
                 self._order(
                     max(machine.sessions, key=lambda each: each.alive_at), pb.BlobOrders(remove=names)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.calls.destination import ONCE, Destination
 from ray_sched.core.calls.states import (
@@ -94,6 +94,20 @@ class Queue(Protocol):
     kind: str
 
 
+class Target(NamedTuple):
+    """What a call is for. Calls with one target have one route, and are counted together."""
+
+    name: str
+    is_dag: bool
+    kind: str
+    """The kind of executor that the caller has chosen, if any."""
+    is_step: bool
+    step_of: str
+    """For a step: the name of its DAG."""
+    is_batching: bool
+    """True for a step whose DAG says that the function takes batches."""
+
+
 class Header:
     """A parsed `CallHeader`.
 
@@ -110,6 +124,8 @@ class Header:
         self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.is_step = fields.HasField("step")
+        step = fields.step
+        self.target = Target(self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching)
         self.has_files = fields.has_files and not self.is_step
         """True if the calls may hold large arguments. A step does not: it gets those of its DAG call."""
         self.is_continued = bool(fields.continuation.name)

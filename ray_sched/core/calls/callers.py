@@ -70,7 +70,8 @@ class Callers:
         self._bytes = 0
         self._stream_ids = itertools.count(first_stream)
         self._streams: dict[str, _Stream] = {}
-        self._unsent: dict[_Stream, None] = {}
+        self.unsent: dict[_Stream, None] = {}
+        """The streams for which `flush` has something to send."""
         self._departed: OrderedDict[str, None] = OrderedDict()
 
     def answer(
@@ -90,7 +91,7 @@ class Callers:
             stream.size += size
             for call in calls:
                 call.add_holder(Holder.CALLER)
-            self._unsent[stream] = None
+            self.unsent[stream] = None
 
     def progress(self, to: Recipient, id: str, progress: cb.Progress, now: float) -> None:
         """Send an item or printed lines with the next `flush`."""
@@ -99,13 +100,13 @@ class Callers:
         elif (stream := self._stream(to, now)) is not None:
             stream.progress.append(pb.CallProgress(id=id, progress=progress))
             stream.size += progress.ByteSize()
-            self._unsent[stream] = None
+            self.unsent[stream] = None
             if stream.size > MESSAGE_BYTES:
                 self._send(stream, now)
 
     def flush(self, now: float) -> None:
-        while self._unsent:
-            self._send(next(iter(self._unsent)), now)
+        while self.unsent:
+            self._send(next(iter(self.unsent)), now)
 
     def confirm(self, confirmation: pb.Confirmation, now: float) -> int:
         """Process a client's confirmation of received answers, and return the id of its stream."""
@@ -163,7 +164,7 @@ class Callers:
         self._bytes += 2 * len(body) + CALL_BYTES * len(stream.calls)
         stream.sent_at = now
         stream.begin_message()
-        self._unsent.pop(stream, None)
+        self.unsent.pop(stream, None)
         self._effects.to_callers.append((address, (ANSWERS, body)))
 
     def _let_go(self, messages: list[tuple[bytes, list[Call]]], now: float) -> None:
@@ -173,7 +174,7 @@ class Callers:
 
     def _close(self, stream: _Stream, now: float) -> None:
         del self._streams[stream.recipient[0]]
-        self._unsent.pop(stream, None)
+        self.unsent.pop(stream, None)
         self._let_go(stream.sent.confirm(stream.sent.last), now)
         self._holds.release(stream.calls, Holder.CALLER, now)
         self._effects.closed.append(stream.recipient[1])

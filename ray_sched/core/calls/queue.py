@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId, count_of
@@ -28,6 +29,8 @@ MAX_TAKEN_BYTES: Final = 1 << 20
 MAX_SEARCHED: Final = 16
 """`first_of` looks at this many of the highest priorities, and at the default one."""
 
+LineKey = tuple[int, int, CallerId, str]
+"""The depth, the priority, the client and the name of the calls that wait in one line."""
 Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
 """The calls by client, and by function or DAG. The first entry is next."""
 
@@ -82,62 +85,106 @@ class _Priorities(dict[int, Turns]):
                 self.ranking.update(each, turns)
 
 
+class _Order(dict[int, _Priorities]):
+    """The order of several lines, by depth."""
+
+    def add(self, key: LineKey, line: deque[Call]) -> None:
+        """Add a line, or rank it again because it has got calls."""
+        depth, priority, client, name = key
+        if (priorities := self.get(depth)) is None:
+            priorities = self[depth] = _Priorities()
+        if (turns := priorities.get(priority)) is None:
+            turns = priorities[priority] = OrderedDict()
+        if (functions := turns.get(client)) is None:
+            functions = turns[client] = OrderedDict()
+        functions[name] = line
+        if len(priorities) > 1:
+            priorities.on_changed(priority)
+
+    def on_taken(self, key: LineKey, line: deque[Call], is_turn: bool) -> None:
+        """Remove a line that is empty now. After its turn, other functions and clients come first."""
+        depth, priority, client, name = key
+        priorities = self[depth]
+        turns = priorities[priority]
+        functions = turns[client]
+        if not line:
+            del functions[name]
+        elif is_turn:
+            functions.move_to_end(name)
+        if not functions:
+            del turns[client]
+        elif is_turn:
+            turns.move_to_end(client)
+        if not turns:
+            del priorities[priority]
+            if not priorities:
+                del self[depth]
+        if priorities.ranking is not None:
+            priorities.on_changed(priority)
+
+    def lines(self) -> Iterator[deque[Call]]:
+        for priorities in self.values():
+            for turns in priorities.values():
+                for functions in turns.values():
+                    yield from functions.values()
+
+
 class CallQueue:
     """The waiting calls that the same executors can run.
 
-    A call that was removed may stay in its deque, but not as the first or the last entry.
+    The calls of one client for one function, at one depth and priority, wait in a *line*. A call that was
+    removed may stay in its line, but not as the first or the last entry.
     """
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self._calls: dict[int, _Priorities] = {}
-        """The calls by depth."""
+        self._lines: dict[LineKey, deque[Call]] = {}
+        self._order: _Order | None = None
+        """Only while there are several lines."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
         self.count = self._taken = 0
 
     def __iter__(self) -> Iterator[Call]:
-        for priorities in self._calls.values():
-            for turns in priorities.values():
-                for functions in turns.values():
-                    for calls in functions.values():
-                        yield from (call for call in calls if call.queue is self)
+        for line in self._lines.values() if self._order is None else self._order.lines():
+            yield from (call for call in line if call.queue is self)
 
     def add(self, calls: Sequence[Call], first: bool) -> None:
-        header = calls[0].header
-        self.deepest = max(self.deepest, header.depth)
-        if (priorities := self._calls.get(header.depth)) is None:
-            priorities = self._calls[header.depth] = _Priorities()
-        if (turns := priorities.get(header.priority)) is None:
-            turns = priorities[header.priority] = OrderedDict()
-        if (functions := turns.get(calls[0].turn)) is None:
-            functions = turns[calls[0].turn] = OrderedDict()
-        if (others := functions.get(header.name)) is None:
-            functions[header.name] = deque(calls)
+        key = _line_key(calls[0])
+        if (line := self._lines.get(key)) is None:
+            if self._lines and self._order is None:
+                self._order = _Order()
+                self._order.add(*next(iter(self._lines.items())))
+            line = self._lines[key] = deque(calls)
+            if key[0] > self.deepest:
+                self.deepest = key[0]
         elif first:
-            others.extendleft(reversed(calls))
+            line.extendleft(reversed(calls))
         else:
-            others.extend(calls)
+            line.extend(calls)
         for call in calls:
             call.queue = self
         self.count += len(calls)
-        if len(priorities) > 1:
-            priorities.on_changed(header.priority)
+        if self._order is not None:
+            self._order.add(key, line)
 
     def add_behind(self, call: Call, others: Sequence[Call]) -> None:
         """Add calls directly behind a waiting call that has the same header."""
-        calls = self._calls[call.header.depth][call.header.priority][call.turn][call.header.name]
-        before = calls.index(call) + 1
-        calls.rotate(-before)
-        calls.extendleft(reversed(others))
-        calls.rotate(before)
+        line = self._lines[_line_key(call)]
+        before = line.index(call) + 1
+        line.rotate(-before)
+        line.extendleft(reversed(others))
+        line.rotate(before)
         for other in others:
             other.queue = self
         self.count += len(others)
 
     def first(self) -> Call:
-        """Return the call whose turn it is. Raises KeyError if the queue is empty."""
-        priorities = self._calls[self.deepest]
+        """Return the call whose turn it is. The queue must not be empty."""
+        if self._order is None:
+            [line] = self._lines.values()
+            return line[0]
+        priorities = self._order[self.deepest]
         if len(priorities) == 1:
             return _first_in(*priorities.values())
         highest = next(priorities.descending())
@@ -151,7 +198,9 @@ class CallQueue:
             return None
         if is_wanted(call := self.first()):
             return call
-        priorities = self._calls[self.deepest]
+        if self._order is None:
+            return None
+        priorities = self._order[self.deepest]
         for priority in dict.fromkeys([*islice(priorities.descending(), MAX_SEARCHED), 0]):
             for functions in priorities[priority].values() if priority in priorities else ():
                 if is_wanted(call := next(iter(functions.values()))[0]):
@@ -159,57 +208,59 @@ class CallQueue:
         return None
 
     def drop_entry(self, call: Call) -> None:
-        """Remove a call from its deque, by a search.
+        """Remove a call from its line, by a search.
 
         Use this before `take` if the call may be added again.
         """
-        self._calls[call.header.depth][call.header.priority][call.turn][call.header.name].remove(call)
+        self._lines[_line_key(call)].remove(call)
 
     def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
-        """Remove a call, and return it with the next calls of its function that have the same header.
+        """Remove a call, and return it with the next calls of its line that have the same header.
 
-        Further calls are taken only if `call` is the first of its function, and up to `most` calls in all.
+        Further calls are taken only if `call` is the first of its line, and up to `most` calls in all.
         Each item of a block counts.
 
         If `is_turn` is true, the other functions and clients come next.
         """
-        header = call.header
-        priorities = self._calls[header.depth]
-        turns = priorities[header.priority]
-        functions = turns[call.turn]
-        calls = functions[header.name]
-        taken, size, call.queue = [call], len(call.arguments) + call.input_bytes, None
-        room = most - call.count
-        while calls:
-            following = calls[0]
-            if following.queue:
-                if following.count > room or size >= MAX_TAKEN_BYTES or following.header is not header:
-                    break
-                following.queue = None
-                taken.append(following)
-                room -= following.count
-                size += len(following.arguments) + following.input_bytes
-            calls.popleft()
-        while calls and not calls[-1].queue:
-            calls.pop()
+        key = _line_key(call)
+        line, taken, call.queue = self._lines[key], [call], None
+        if line and line[0] is call:
+            line.popleft()
+        if line:
+            _take_following(line, taken, most)
+        if not line:
+            del self._lines[key]
         self._taken += is_turn
         self.count -= len(taken)
-        if not calls:
-            del functions[header.name]
-        elif is_turn:
-            functions.move_to_end(header.name)
-        if not functions:
-            del turns[call.turn]
-        elif is_turn:
-            turns.move_to_end(call.turn)
-        if not turns:
-            del priorities[header.priority]
-            if not priorities:
-                del self._calls[header.depth]
-                self.deepest = max(self._calls, default=-1)
-        if priorities.ranking is not None:
-            priorities.on_changed(header.priority)
+        if self._order is not None:
+            self._order.on_taken(key, line, is_turn)
+            self.deepest = max(self._order)
+            if len(self._lines) == 1:
+                self._order = None
+        elif not line:
+            self.deepest = -1
         return taken
+
+
+_line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.name")
+
+
+def _take_following(line: deque[Call], taken: list[Call], most: int) -> None:
+    """Add the calls that may go with the taken one, and drop removed calls from both ends of the line."""
+    [call] = taken
+    room, size = most - call.count, len(call.arguments) + call.input_bytes
+    while line:
+        following = line[0]
+        if following.queue:
+            if following.count > room or size >= MAX_TAKEN_BYTES or following.header is not call.header:
+                break
+            following.queue = None
+            taken.append(following)
+            room -= following.count
+            size += len(following.arguments) + following.input_bytes
+        line.popleft()
+    while line and not line[-1].queue:
+        line.pop()
 
 
 class FunctionKey(NamedTuple):
@@ -269,8 +320,51 @@ class _Lanes(dict[str, Lane]):
         return self.setdefault(kind, Lane(CallQueue(kind), CallQueue(kind)))
 
 
+class _Figures:
+    """What limits and reports need to know of the waiting calls."""
+
+    def __init__(self) -> None:
+        self.number: dict[tuple[bool, str, str], int] = {}
+        self.bytes = 0
+        self.by_program = CountsByProgram()
+        self.arrivals = SortedItems[float]()
+        self._by_arrival: dict[float, int] = {}
+        """How many waiting calls came at each time."""
+
+    def add(self, queue: CallQueue, calls: Sequence[Call], sign: int) -> None:
+        """Add calls with one header, or subtract them if `sign` is -1."""
+        header = calls[0].header
+        self.bytes += sign * sum([len(call.arguments) for call in calls])
+        self.by_program.add(calls, sign)
+        self.add_arrivals(calls, sign)
+        key = header.is_dag, header.name, queue.kind
+        if number := self.number.pop(key, 0) + sign * count_of(calls):
+            self.number[key] = number
+
+    def add_arrivals(self, calls: Sequence[Call], sign: int) -> None:
+        first = calls[0].came_at
+        if len(calls) == 1 or all([call.came_at == first for call in calls]):
+            self._add_arrival(first, sign * len(calls))
+            return
+        for at, number in Counter([call.came_at for call in calls]).items():
+            self._add_arrival(at, sign * number)
+
+    def _add_arrival(self, at: float, added: int) -> None:
+        before = self._by_arrival.pop(at, 0)
+        if not before:
+            self.arrivals.add(at)
+        if after := before + added:
+            self._by_arrival[at] = after
+        else:
+            self.arrivals.remove(at)
+
+
 class WaitingCalls:
-    """The calls of all lanes."""
+    """The calls of all lanes.
+
+    With room at an executor, calls leave right after they came. So those that find no others enter the
+    figures only when somebody reads these, or when something else changes.
+    """
 
     def __init__(self) -> None:
         self.lanes = _Lanes()
@@ -280,14 +374,34 @@ class WaitingCalls:
         """The function queues that have calls."""
         self.count = 0
         """The number of waiting calls. Each item of a block counts."""
-        self.number: dict[tuple[bool, str, str], int] = {}
+        self._counted = _Figures()
+        self._latest: tuple[CallQueue, Sequence[Call]] | None = None
+        """The calls that `_counted` lacks, with their queue."""
+
+    @property
+    def _figures(self) -> _Figures:
+        if self._latest is not None:
+            self._counted.add(*self._latest, 1)
+            self._latest = None
+        return self._counted
+
+    @property
+    def number(self) -> dict[tuple[bool, str, str], int]:
         """The number of waiting calls, by `is_dag`, name and kind."""
-        self.bytes = 0
+        return self._figures.number
+
+    @property
+    def by_program(self) -> CountsByProgram:
+        return self._figures.by_program
+
+    @property
+    def bytes(self) -> int:
         """The size of the waiting calls' arguments."""
-        self.by_program = CountsByProgram()
-        self._by_arrival: dict[float, int] = {}
-        """How many waiting calls came at each time."""
-        self._arrivals = SortedItems[float]()
+        return self._figures.bytes if self.count else 0
+
+    def resize(self, added_bytes: int) -> None:
+        """Note that a waiting call is going to get other arguments."""
+        self._figures.bytes += added_bytes
 
     def __iter__(self) -> Iterator[Call]:
         for queue in self.queues:
@@ -296,7 +410,7 @@ class WaitingCalls:
     @property
     def oldest_at(self) -> float | None:
         """When the oldest call came."""
-        return next(iter(self._arrivals), None)
+        return next(iter(self._figures.arrivals), None)
 
     @property
     def queues(self) -> list[CallQueue]:
@@ -309,19 +423,25 @@ class WaitingCalls:
         With `first`, they go before the others of their function.
         """
         queue.add(calls, first)
-        self._count(queue, calls, 1)
+        if type(queue) is FunctionQueue:
+            self.by_function[queue.key] = queue
+        if self.count or calls[0].header.is_of_map:  # a block changes when it is split
+            self.count += count_of(calls)
+            self._figures.add(queue, calls, 1)
+        else:
+            self.count, self._latest = len(calls), (queue, calls)
 
     def on_split(self, parts: Sequence[Call], bytes_before: int) -> None:
         """Queue the new parts of a split block behind it, if it is queued. `parts[0]` is the block itself."""
         if isinstance(queue := parts[0].queue, CallQueue):
             queue.add_behind(parts[0], parts[1:])
-            self.bytes += sum([len(part.arguments) for part in parts]) - bytes_before
-            self._count_arrivals(parts[1:], 1)
+            self.resize(sum([len(part.arguments) for part in parts]) - bytes_before)
+            self._figures.add_arrivals(parts[1:], 1)
 
     def take(self, queue: CallQueue, call: Call, most: int) -> list[Call]:
         """Take the call that `first` or `first_of` has returned, and up to `most` in all with its header."""
         calls = queue.take(call, most, True)
-        self._count(queue, calls, -1)
+        self._on_taken(queue, calls)
         return calls
 
     def remove(self, call: Call, *, may_return: bool = False) -> None:
@@ -333,36 +453,13 @@ class WaitingCalls:
         if isinstance(queue := call.queue, CallQueue):
             if may_return:
                 queue.drop_entry(call)
-            self._count(queue, queue.take(call, 1, False), -1)
+            self._on_taken(queue, queue.take(call, 1, False))
 
-    def _count(self, queue: CallQueue, calls: Sequence[Call], sign: int) -> None:
-        header, added = calls[0].header, sign * count_of(calls)
-        self.count += added
-        self.bytes += sign * sum([len(call.arguments) for call in calls])
-        self.by_program.add(calls, sign)
-        self._count_arrivals(calls, sign)
-        key = header.is_dag, header.name, queue.kind
-        if number := self.number.pop(key, 0) + added:
-            self.number[key] = number
-        if type(queue) is FunctionQueue:
-            if queue.count:
-                self.by_function[queue.key] = queue
-            else:
-                del self.by_function[queue.key]
-
-    def _count_arrivals(self, calls: Sequence[Call], sign: int) -> None:
-        first = calls[0].came_at
-        if len(calls) == 1 or all([call.came_at == first for call in calls]):
-            self._count_arrival(first, sign * len(calls))
-            return
-        for at, number in Counter([call.came_at for call in calls]).items():
-            self._count_arrival(at, sign * number)
-
-    def _count_arrival(self, at: float, added: int) -> None:
-        before = self._by_arrival.pop(at, 0)
-        if not before:
-            self._arrivals.add(at)
-        if after := before + added:
-            self._by_arrival[at] = after
+    def _on_taken(self, queue: CallQueue, calls: list[Call]) -> None:
+        if self._latest == (queue, calls):
+            self.count, self._latest = 0, None
         else:
-            self._arrivals.remove(at)
+            self.count -= count_of(calls)
+            self._figures.add(queue, calls, -1)
+        if type(queue) is FunctionQueue and not queue.count:
+            del self.by_function[queue.key]

@@ -61,13 +61,26 @@ class ExecutorSession:
         """Calls whose functions may run until the present process has ended."""
         self.origin, self.is_departing = "", False
         self.reads_stored_arguments = True
-        self.pid = self.oldest_report = 0
-        """Both are copied from the executor's latest status."""
+        self.pid = self.oldest_report = self.state_number = 0
+        """These are copied from the executor's latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
         self.dead_pid = 0
         """The latest process whose end Ray has reported. Its statuses may come later."""
         self.gone_at = math.inf
         """When the executor counts as gone. It is finite only while a successor is awaited."""
+
+    def has_state_of(self, status: internal.ThreadStatus) -> bool:
+        """Return whether a status has no news besides its runs: see `ThreadStatus.state_number`."""
+        return (
+            status.state_number == self.state_number != 0
+            and status.session == self.id
+            and status.oldest_report >= self.oldest_report
+            and status.last_run <= self.sent
+        )
+
+    def on_status(self, status: internal.ThreadStatus, now: float) -> None:
+        self.received, self.oldest_report = status.last_run, status.oldest_report
+        self.reported_at = self.alive_at = now
 
     def open_runs(self) -> Iterator[int]:
         """Yield the numbers of the runs without an outcome. Each item of a block has one."""
@@ -121,9 +134,9 @@ class Sessions:
         if session is None or session.id != status.session:
             session, replaced = self._begin(address, status.session, now), session
         ignored = self._follow_numbers(session, status)
-        session.received, session.oldest_report = status.last_run, status.oldest_report
         session.reads_stored_arguments = status.reads_stored_arguments
-        session.reported_at = session.alive_at = now
+        session.state_number = status.state_number
+        session.on_status(status, now)
         return SessionNews(session, replaced, ignored)
 
     def _follow_numbers(self, session: ExecutorSession, status: internal.ThreadStatus) -> list[Call]:

@@ -6,14 +6,14 @@ records through the same method.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice, repeat
 from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls import records
-from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, count_of, header_of
+from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, Target, header_of
 from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, REWRITE, SPLIT, Record
 from ray_sched.core.calls.states import (
@@ -35,13 +35,19 @@ from ray_sched.core.calls.states import (
     State,
     Transition,
 )
-from ray_sched.core.stats.tallies import Tallies
 from ray_sched.wire import blocks
 from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.calls_pb2 import Cancellation
 
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
+
+TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, float, int]]]
+"""By target and event: the transition of each call, when the call came, and how many items it had."""
+
+_id_of: Final = attrgetter("id")
+_LEAVING: Final = FORGET, SHELVE
+_WITH_RESULT: Final = END, STORE, HAND_OVER
 
 
 class IllegalTransitionError(Exception):
@@ -142,8 +148,8 @@ class CallTable:
         self.ended = 0
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
-        self.tallies = Tallies()
-        """Counts of calls for the history. The ledger takes them."""
+        self.log: TransitionLog = defaultdict(list)
+        """The transitions that are not counted yet. `Books` empties this."""
         self._on_ruled = on_ruled
         self._has_ledger = has_ledger
 
@@ -240,15 +246,20 @@ class CallTable:
         Raises IllegalTransitionError, and has then changed nothing.
         """
         _check(calls, event, state)
-        if calls:
-            self.tallies.count(calls, event, state, now)
         values = runs if results is None else records.values_of(results)
-        self.records.append((event, [call.id for call in calls], now, records.detail_of(state), values))
-        if event in (FORGET, SHELVE):
+        self.records.append((event, [*map(_id_of, calls)], now, records.detail_of(state), values))
+        if event in _LEAVING:
             self._remove(calls, event, state)
         else:
-            _enter(calls, event, now, state)
-            self._set_fields(calls, event, runs, results)
+            self._enter(calls, event, now, state)
+            if event == SEND:
+                for call, run in zip(calls, runs or (), strict=True):
+                    call.run = run
+            elif event in _WITH_RESULT:
+                self._set_results(calls, event, results)
+            elif event in (RETRY, REMAKE):
+                for call in calls:
+                    call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
         if self.held.calls or isinstance(state, Held):
             for call in calls:
                 self.held.update(call)
@@ -263,24 +274,25 @@ class CallTable:
         call.marks += (event,)
         call.latest = Transition(event, now, call.state, call.latest, scope)
 
-    def _set_fields(
-        self, calls: Sequence[Call], event: str, runs: list[int] | None, results: Sequence[Result] | None
-    ) -> None:
-        if event == SEND:
-            for call, run in zip(calls, runs or (), strict=True):
-                call.run = run
-        elif event in (RETRY, REMAKE):
-            for call in calls:
-                call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
-        elif event in (END, STORE, HAND_OVER):
-            for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
-                call.result, call.notes = result, None
-                if not _needs_arguments(call, event):
-                    call.arguments = b""
-                    self._note_files(call)
-        if event == END and calls and not calls[0].header.is_step:
-            self.ended += count_of(calls)
-            self.latest_ended.extend(calls)
+    def _enter(self, calls: Sequence[Call], event: str, now: float, state: State) -> None:
+        entry = None
+        for call in calls:
+            if entry is None or entry.before is not call.latest:
+                entry = Transition(event, now, state, call.latest)
+            call.state, call.latest = state, entry
+            self.log[call.header.target, event].append((entry, call.came_at, call.count))
+
+    def _set_results(self, calls: Sequence[Call], event: str, results: Sequence[Result] | None) -> None:
+        for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
+            header = call.header
+            call.result, call.notes = result, None
+            if not ((header.is_job or header.retries) and _needs_arguments(call, event)):
+                call.arguments = b""
+                if header.has_files:
+                    self.with_files[call] = None
+            if event == END and not header.is_step:
+                self.ended += call.count
+                self.latest_ended.append(call)
 
     def _remove(self, calls: Sequence[Call], event: str, state: State) -> None:
         for call in calls:
@@ -296,7 +308,7 @@ class CallTable:
             self.forgotten.extend(calls)
 
     def _tell_others(self, call: Call, event: str, now: float) -> None:
-        if event not in (FORGET, SHELVE):
+        if event not in _LEAVING:
             self._note_change(call, is_transition=True)
         if call.header.is_ruled:
             self._on_ruled(call, now)
@@ -349,7 +361,7 @@ class CallTable:
             else:
                 self._repeat_other(record)
             self.records.clear()
-            self.tallies.clear()  # the earlier process has counted them
+            self.log.clear()  # the earlier process has counted them
         self.with_files.clear()  # `Restoring` goes through the calls that are left
 
     def _repeat_transition(self, record: Record) -> None:
@@ -406,14 +418,6 @@ def _check(calls: Sequence[Call], event: str, state: State) -> None:
     for call in calls:
         if not isinstance(call.state, before):
             raise IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
-
-
-def _enter(calls: Sequence[Call], event: str, now: float, state: State) -> None:
-    entry = None
-    for call in calls:
-        if entry is None or entry.before is not call.latest:
-            entry = Transition(event, now, state, call.latest)
-        call.state, call.latest = state, entry
 
 
 def _needs_arguments(call: Call, event: str) -> bool:

@@ -75,7 +75,8 @@ class ExecutorLoad:
         self.is_due = False
         """True if a run has made a report due."""
         self._has_run = False
-        self._repeats: tuple[float, ...] = ()
+        self._repeats = len(REPEATS_S)
+        """How many of the `REPEATS_S` have been planned since the last run."""
 
     @property
     def least_depth(self) -> int:
@@ -119,28 +120,40 @@ class ExecutorLoad:
         """Report all run times again, in case a scheduler was restarted."""
         self._reported_us.clear()
 
+    @property
+    def state(self) -> tuple[object, ...]:
+        """All that `fill_state` reads. If this is unchanged, so is its result."""
+        return self.waits[:], self.async_depth, self.is_late, self.loading, self.setup_us, self.failed_setups
+
     def fill(self, status: internal.ThreadStatus, runs: Callable[[], int], now: float) -> None:
         """Put the load into a status. `runs` returns how many functions run or are ready to run."""
-        status.open = runs()
+        self.fill_state(status)
+        self.fill_runs(status, runs(), now)
+
+    def fill_state(self, status: internal.ThreadStatus) -> None:
+        """Put the part of the load into a status that rarely changes."""
         status.least_depth = self.least_depth
         if self.waits and not status.least_depth:
             status.least_depth, status.takes_any = 1, True
-        status.is_late = self.is_late
-        if self.loading:
-            status.loading = self.loading
+        status.is_late, status.loading = self.is_late, self.loading
         for pin, setup_us in self.setup_us.items():
             status.setup_times.add(
                 function=pin, microseconds=min(setup_us, 2**32 - 1), has_failed=pin in self.failed_setups
             )
-        run_times, self._unreported_us = self._unreported_us, {}
-        for function, run_us in run_times.items():
-            status.run_times.add(function=function, microseconds=run_us, is_first=function in self._ran_once)
-        self._reported_us.update(run_times)
-        self._unreported_s = 0.0
+
+    def fill_runs(self, status: internal.ThreadStatus, open_runs: int, now: float) -> None:
+        """Put the number of runs and the changed run times into a status, and plan the next report."""
+        status.open = open_runs
+        if self._unreported_us:
+            run_times, self._unreported_us = self._unreported_us, {}
+            for name, run_us in run_times.items():
+                status.run_times.add(function=name, microseconds=run_us, is_first=name in self._ran_once)
+            self._reported_us.update(run_times)
         if self._has_run:
-            self._repeats = REPEATS_S
-        self._has_run = self.is_due = False
-        if status.open or not self._repeats:
+            self._repeats = 0
+        self._unreported_s, self._has_run, self.is_due = 0.0, False, False
+        if open_runs or self._repeats == len(REPEATS_S):
             self.due_at = None
         else:
-            self.due_at, self._repeats = now + self._repeats[0], self._repeats[1:]
+            self.due_at = now + REPEATS_S[self._repeats]
+            self._repeats += 1

@@ -151,20 +151,13 @@ class Outcomes:
         if scheduler is None:  # the Ingress has to learn the session from a status
             self.has_news = True
             return []
-        scheduler.heard_at, first, ids = now, run.first, run.ids
+        scheduler.heard_at, first, ids = now, run.first, run.ids[:]
         if run.HasField("receipt"):
-            scheduler.reports.confirm(run.receipt.received)
-            scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
-            self.has_news |= scheduler.has_to_repeat
-            for number, request in scheduler.open.items():
-                request.is_cancelled |= number < run.oldest
+            self._on_receipt(scheduler, run)
         if first <= scheduler.received or self.has_ended:
             return []
-        if (
-            len(ids) != len(run.arguments)
-            or len(run.headers) not in (0, len(ids))
-            or first + len(ids) > LAST_NUMBER
-        ):
+        numbers, arguments = range(first, first + len(ids)), run.arguments[:]
+        if len(ids) != len(arguments) or len(run.headers) not in (0, len(ids)) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
         common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
         in_batch = [run_header(header, *common) for header in run.headers] if run.headers else None
@@ -173,16 +166,24 @@ class Outcomes:
             self._miss(scheduler, scheduler.received + 1, first - 1)
         elif not ids:
             return []
-        numbers = range(first, first + len(ids))
         scheduler.received, scheduler.received_at = numbers.stop - 1, now
         self._save((RECEIVED, scheduler.session, scheduler.received))
-        requests = [*map(RunRequest, ids, headers, run.arguments, repeat(scheduler), numbers)]
-        for request in requests if in_batch else ():
-            request.batch = numbers
-        for request, failures in zip(requests, run.failures, strict=False):
-            request.failures = failures
+        requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
+        if in_batch:
+            for request in requests:
+                request.batch = numbers
+        if run.failures:
+            for request, failures in zip(requests, run.failures, strict=False):
+                request.failures = failures
         scheduler.open.update(zip(numbers, requests, strict=True))
         return requests
+
+    def _on_receipt(self, scheduler: Scheduler, run: pb.Run) -> None:
+        scheduler.reports.confirm(run.receipt.received)
+        scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
+        self.has_news |= scheduler.has_to_repeat
+        for number, request in scheduler.open.items():
+            request.is_cancelled |= number < run.oldest
 
     def on_cancellation(self, cancellation: pb.Cancellation) -> None:
         if (request := self._request(cancellation.session, cancellation.run)) is not None:

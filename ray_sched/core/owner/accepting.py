@@ -182,7 +182,8 @@ class Accepting:
             ids, arguments = ids[:fitting], arguments[:fitting]
         if ids:
             calls = self._table.add(header, ids, arguments, now, turn)
-            self._given.follow_table(now)
+            if header.has_files:
+                self._given.follow_table(now)
             if header.key:
                 self._keys.add(calls[0], now)
             refusals += self._admit(header, calls, now)
@@ -294,7 +295,7 @@ class Accepting:
         elif header.is_ruled:
             for call in calls:
                 self._admission.admit(call, now)
-        elif header.is_dag:
+        elif header.is_dag and len(calls) > 1:
             return [refusal for call in calls for refusal in self._place([call], now)]
         else:
             return self._place(calls, now)
@@ -328,7 +329,7 @@ class Accepting:
         fields = pb.CallHeader.FromString(call.header.raw)
         _drop_files(fields, has_stored=given is not None)
         if call.queue is not None:
-            self._dispatcher.waiting.bytes += len(arguments) - len(call.arguments)
+            self._dispatcher.waiting.resize(len(arguments) - len(call.arguments))
         self._table.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
         self._given.follow_table(now)
         if (run := self._dag_runs.of_call(call)) is not None:

@@ -153,9 +153,15 @@ class Admission:
     # --- held calls that can go on ---
 
     @property
+    def has_work(self) -> object:
+        """True if `due_at` may be finite. This is quicker to find out."""
+        inputs, pacing = self._inputs, self._pacing
+        return self._table.held.calls or inputs.is_due or self._depths.needed or pacing.lines or pacing.early
+
+    @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if self._inputs.is_due or self._depths.is_due:
+        if self._inputs.is_due or self._depths.needed:
             return -math.inf
         if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at

@@ -51,6 +51,7 @@ from ray_sched.core.owner.option_checks import is_delay
 from ray_sched.core.owner.pauses import Pauses
 from ray_sched.core.placement.original_executors import SharedArgumentError
 from ray_sched.core.policies import Rng
+from ray_sched.core.stats.books import Books
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms, blocks
@@ -120,6 +121,7 @@ class Attempts:
         pauses: Pauses,
         dag_runs: DagRuns,
         plans: dict[str, Plan],
+        books: Books,
         notices: Notices,
         rng: Rng,
     ) -> None:
@@ -131,6 +133,7 @@ class Attempts:
         self._pauses = pauses
         self._dag_runs = dag_runs
         self._plans = plans
+        self._books = books
         self._notices = notices
         self._rng = rng
 
@@ -177,6 +180,8 @@ class Attempts:
         """Let a call go on as the DAG of its continuation."""
         continuation = call.header.fields.continuation
         plan = self._plans.get(continuation.name)
+        if isinstance(call.state, Sent):  # it has no END for this run
+            self._books.on_returned(call.header.target, 1)
         self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)
         try:
             header, arguments = original_messages.continued(

@@ -18,7 +18,7 @@ from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.holds import Holds
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.results import Results
-from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.owner.accepting import Accepting, Refusals
@@ -40,11 +40,12 @@ from ray_sched.core.owner.steps import StepEnds
 from ray_sched.core.owner.stopping import Stopping
 from ray_sched.core.owner.storing import Storing
 from ray_sched.core.placement.depths import Depths
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules, Start
 from ray_sched.core.policies import Policy, Rng
 from ray_sched.core.slices import Work, finish
+from ray_sched.core.stats.books import Books
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
@@ -73,6 +74,7 @@ class CallOwner:
         has_ledger = shelved_s < math.inf
         self._rng = rng
         self._nonce = nonce
+        self._has_more = False
         self._notices: Notices = deque()
         notices = self._notices
         self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
@@ -97,9 +99,11 @@ class CallOwner:
             effects, policy, rng,
         )  # fmt: skip
         plans, waiting = dispatcher.plans, dispatcher.waiting
+        self.books = books = Books(table.log, plans)
+        self._executors = executors
         self._splitting = splitting = dispatcher.splitting
         self.attempts = attempts = Attempts(
-            mode, table, results, given, inputs, pauses, dag_runs, plans, notices, rng
+            mode, table, results, given, inputs, pauses, dag_runs, plans, books, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitting
@@ -114,7 +118,7 @@ class CallOwner:
             attempts, admission, given, depths,
         )  # fmt: skip
         self._reports = RunReports(
-            table, executors, sessions, results.callers, blobs, inputs, rules, plans, dag_runs, attempts,
+            table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
             splitting,
         )  # fmt: skip
         self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
@@ -122,7 +126,6 @@ class CallOwner:
         self._restoring = Restoring(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
-        self.counts = self._reports.counts
 
     def _pass_on(self, now: float) -> None:
         """Give each notice to its part. Every method that may cause one ends with this."""
@@ -182,7 +185,8 @@ class CallOwner:
         Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
         the calls whose results it needs.
         """
-        header = with_release(header, self.deployed_options)
+        if self.deployed_options:
+            header = with_release(header, self.deployed_options)
         if not header.is_of_map:
             return self._submit(header, ids, arguments, now, turn, inputs)
         refusals: Refusals = []
@@ -274,6 +278,13 @@ class CallOwner:
             self.blobs.on_listed(address[0], status.blobs, status.kept, now)
             self._pass_on(now)
 
+    def on_runs(
+        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
+    ) -> None:
+        """Process a status whose state is known, and so has news only about runs."""
+        self._reports.on_runs(session, executor, status, now)
+        self._pass_on(now)
+
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
         """Queue the continuation of a DAG that has ended on an original executor.
 
@@ -302,8 +313,24 @@ class CallOwner:
     # --- time ---
 
     def due_at(self) -> float:
-        """Return when `release_due` has something to do."""
-        return self._admission.due_at
+        """Return when `decide` has something to do, even if no event comes."""
+        if self._has_more:
+            return -math.inf
+        due_at = self._admission.due_at if self._admission.has_work else math.inf
+        waiting, ahead = self.dispatcher.waiting, self._executors.ahead
+        if waiting.count and ahead:
+            due_at = min(due_at, ahead[0][0])
+        return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
+
+    def decide(self, now: float) -> None:
+        """Let a slice of the held calls go on, and send the calls for which there is room."""
+        if self._admission.has_work:
+            self.release_due(now)
+        waiting = self.dispatcher.waiting
+        if waiting.count or waiting.near or self._executors.ahead or self.blobs.written or self._notices:
+            self._has_more = self.send_waiting(now)
+        else:
+            self._has_more = False
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
@@ -321,6 +348,7 @@ class CallOwner:
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
+        self.books.update()
         self._reports.tick(now)
         self._pass_on(now)
         for call, error in self.dispatcher.take_expired(now):

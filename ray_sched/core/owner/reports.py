@@ -4,34 +4,28 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
-from itertools import groupby
-from operator import attrgetter
-from typing import Final
 
 from ray_sched.core.calls.blobs import Blobs
-from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result, count_of
+from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
 from ray_sched.core.calls.callers import Callers
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.executing.retrying import outcome_after
 from ray_sched.core.owner.attempts import Attempts
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch.splitting import Splitting
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
-from ray_sched.core.stats.call_counts import CallCounts
+from ray_sched.core.stats.books import Books
 from ray_sched.errors import BadMessageError, TimeLimitError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import parse
-
-_header_of: Final = attrgetter("header")
 
 
 class RunReports:
@@ -44,12 +38,11 @@ class RunReports:
         blobs: Blobs,
         inputs: Inputs,
         rules: Rules,
-        plans: dict[str, Plan],
+        books: Books,
         dag_runs: DagRuns,
         attempts: Attempts,
         splitting: Splitting,
     ) -> None:
-        self.counts = CallCounts()
         self._table = table
         self._executors = executors
         self._sessions = sessions
@@ -57,7 +50,7 @@ class RunReports:
         self._blobs = blobs
         self._inputs = inputs
         self._rules = rules
-        self._plans = plans
+        self._books = books
         self._dag_runs = dag_runs
         self._attempts = attempts
         self._splitting = splitting
@@ -73,6 +66,17 @@ class RunReports:
         if ignored:
             self._on_lost(ignored, ENDED, now)
         self._follow_process(session, status, now)
+        self._take_reports(session, status, now)
+
+    def on_runs(
+        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
+    ) -> None:
+        """Process a status whose state is known: see `ExecutorSession.has_state_of`."""
+        session.on_status(status, now)
+        self._executors.on_runs(executor, status, session.sent - status.last_run, now)
+        self._take_reports(session, status, now)
+
+    def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
                 self._on_report(session, report, now)
@@ -111,7 +115,7 @@ class RunReports:
     def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
         error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
         for call in [item for each in calls for item in self._splitting.into_items(each, now)]:
-            self.counts.add(call.header.name, 0, 1)
+            self._books.on_failed(call.header.name)
             self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
 
     # --- runs ---
@@ -121,6 +125,10 @@ class RunReports:
             if (call := self._splitting.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
         self._on_answers(session, report, now)
+        if report.outcomes or report.missed:
+            self._on_outcomes(session, report, now)
+
+    def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []
         for outcome in report.outcomes:
             if (call := self._splitting.of_run(session, outcome.run, now)) is None:
@@ -142,11 +150,18 @@ class RunReports:
         answers: Iterable[tuple[int, bytes]] = zip(report.runs, report.values, strict=False)
         if self._table.blocks:
             answers = self._splitting.answers_by_block(session, report.runs[:], report.values[:], now)
-        results = {call: Result(answer) for run, answer in answers if (call := session.calls.pop(run, None))}
-        for header, group in groupby(results, _header_of):
-            calls = [*group]
-            self._count(header, count_of(calls))
-            self._attempts.succeed(calls, [results[call] for call in calls], now)
+        calls: list[Call] = []
+        results: list[Result] = []
+        for run, answer in answers:
+            if (call := session.calls.pop(run, None)) is None:
+                continue
+            if calls and call.header is not calls[0].header:
+                self._attempts.succeed(calls, results, now)
+                calls, results = [], []
+            calls.append(call)
+            results.append(Result(answer))
+        if calls:
+            self._attempts.succeed(calls, results, now)
 
     def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:
         """Remove from a session the calls whose runs never started, and return them."""
@@ -178,11 +193,10 @@ class RunReports:
         if kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT):
             self._on_not_started(call, outcome, now)
         elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
-            self._count(call.header, 1)
             self._attempts.end(call, Ended(kind), _result_in(outcome), now)
         else:
             if kind != pb.Outcome.CANCELLED:
-                self.counts.add(outcome.function or call.header.name, 0, 1)
+                self._books.on_failed(outcome.function or call.header.name)
             self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
 
     def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
@@ -193,11 +207,6 @@ class RunReports:
             self._attempts.ask_for_arguments(call, now)
         elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
             self._attempts.fail(call, error.kind, error.text, error.value, now)
-
-    def _count(self, header: Header, done: int) -> None:
-        plan = self._plans.get(header.name) if header.is_dag else None
-        for name in plan.names if plan else (header.name,):
-            self.counts.add(name, done, 0)
 
 
 def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:

@@ -111,38 +111,40 @@ class Availability:
         if executor is None or not executor.takes_runs or not (status.running or status.serves_ours):
             return
         self.reported_at[executor.kind] = now
-        for run in status.run_times:
-            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
-                self.set_run_time(run.function, run.microseconds)
         if not executor.reports:
             self.reporting[executor.kind].add(executor)
             executor.reports = True
-        if executor.was_idle and not in_flight:
-            measured_us = min(int((now - executor.sent_at) * 1e6) - status.last_run_age_us, MAX_ROUND_TRIP_US)
-            known_us, executor.was_idle = executor.round_trip_us, False
-            executor.round_trip_us = max(
-                1, min(measured_us, known_us * 9 // 8 + 1) if known_us else measured_us
-            )
-        executor.least_depth, executor.is_late, executor.utilization = (
-            status.least_depth,
-            status.is_late,
-            status.busy,
-        )
-        executor.loading, executor.takes_any = status.loading, status.takes_any
+        executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
+        executor.is_late, executor.utilization, executor.loading = status.is_late, status.busy, status.loading
         if executor.setups:
             executor.set_up = frozenset(each.function for each in status.setup_times if not each.has_failed)
             self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
+        self.on_runs(executor, status, in_flight, now)
+
+    def on_runs(self, executor: Executor, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
+        """Process the part of the load that changes with each run: see `on_load`."""
+        executor.last_seen = now
+        for run in status.run_times:
+            if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
+                self.set_run_time(run.function, run.microseconds)
+        if executor.was_idle and not in_flight:
+            executor.was_idle, known_us = False, executor.round_trip_us
+            measured_us = int((now - executor.sent_at) * 1e6) - status.last_run_age_us
+            most_us = known_us * 9 // 8 + 1 if known_us else MAX_ROUND_TRIP_US
+            executor.round_trip_us = max(1, min(measured_us, most_us, MAX_ROUND_TRIP_US))
         runs = executor.runs
         unfinished = min(in_flight, len(runs)) + status.open
         ended = len(runs) - unfinished
+        if ended <= 0:
+            executor.others = -ended
+            self._update_room(executor)
+            return
         for _ in range(ended):
             executor.left_us -= runs.popleft()
-        executor.others = unfinished - len(runs)
-        if ended > 0:
+        executor.others = 0
+        if executor.batch_runs:
             executor.batch_runs -= min(ended, executor.batch_runs)
-            self._plan_ahead(executor, now)
-        else:
-            self._update_room(executor)
+        self._plan_ahead(executor, now)
 
     def look_ahead(self, now: float, waiting: int) -> None:
         """Give room to executors whose runs should end soon, if enough calls wait.
@@ -166,7 +168,8 @@ class Availability:
         `began` is when its status says, or would say, that its present runs have begun.
         """
         executor.is_ahead, executor.ahead_at = False, math.inf
-        if began < math.inf and executor.left_us < LONG_US and (missing_us := -self.room_us(executor)) >= 0:
+        may_be_full = ROOM_US <= executor.left_us < LONG_US
+        if may_be_full and began < math.inf and (missing_us := -self.room_us(executor)) >= 0:
             executor.ahead_at = began + missing_us / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
         self._update_room(executor)
@@ -189,7 +192,7 @@ class Availability:
             and not executor.overloaded
             and not executor.others
             and not executor.is_late
-            and (executor.is_ahead or self.room_us(executor) > 0)
+            and (executor.left_us < ROOM_US or executor.is_ahead or self.room_us(executor) > 0)
         )
         has_room = can_run and not executor.least_depth and not executor.is_reserved
         if has_room != executor.has_room:

@@ -13,16 +13,12 @@ from ray_sched.core.calls.call import Call
 
 class Depths:
     def __init__(self) -> None:
-        self._needed: dict[Call, int] = {}
-
-    @property
-    def is_due(self) -> bool:
-        return bool(self._needed)
+        self.needed: dict[Call, int] = {}
 
     def require(self, call: Call, depth: int) -> None:
         """Note that a call of this depth waits for `call`."""
         if depth > call.header.depth:
-            self._needed[call] = max(depth, self._needed.get(call, 0))
+            self.needed[call] = max(depth, self.needed.get(call, 0))
 
     def take(self, most: int) -> Iterator[tuple[Call, int]]:
         """Yield up to `most` calls with their new depths, the latest first. More may be added meanwhile.
@@ -30,6 +26,6 @@ class Depths:
         So a pipeline is visited depth first, and its inputs return to their queue in the order of their use.
         """
         for _ in range(most):
-            if not self._needed:
+            if not self.needed:
                 return
-            yield self._needed.popitem()
+            yield self.needed.popitem()

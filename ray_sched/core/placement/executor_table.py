@@ -155,6 +155,13 @@ class ExecutorTable(Availability):
         executor.utilization = utilization
         return True
 
+    def if_settled(self, address: Address) -> Executor | None:
+        """Return one of our executors, unless a status with its present state would change something."""
+        executor = self.executors.get(address)
+        if executor is None or executor.awaiting_status or executor.suspected or executor.listed is None:
+            return None
+        return executor if executor.reports else None
+
     def missed_end(self, status: Status) -> Status | None:
         """Return the last status of the process before the one that sent `status`, if it was lost."""
         executor = self.executors.get(status.address)

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
 from ray_sched.core.catalog.function_settings import Traits, traits_of
 from ray_sched.core.placement.choice import Choice
@@ -89,10 +89,13 @@ class FunctionQueues:
 
     def needs_steps(self, functions: Iterable[str]) -> bool:
         """Return whether a chain has a function with its own queue, so that no executor can run all of it."""
-        refusals = self._executors.refusals
-        return any(
-            self.has_settings(name) or self._keeps_state(name) or name in refusals for name in functions
-        )
+        return any(self.has_settings(name) or self._keeps_state(name) for name in functions)
+
+    def has_queue(self, target: Target) -> bool:
+        """Return whether the calls of a function wait in a queue of their own."""
+        settings = self.replicas.settings_of(target.name)
+        is_pinned = target.is_step and self._keeps_state(target.name)
+        return bool(settings.batch_size or settings.replicas or target.is_batching or is_pinned)
 
     def _keeps_state(self, function: str) -> bool:
         return traits_of(function, self._traits).keeps_state
@@ -102,17 +105,11 @@ class FunctionQueues:
         pinned = self._executors.functions.get(queue.key.function, ())
         return [each for each in pinned if each.takes_runs and each.kind == queue.kind]
 
-    def queue_for(self, call: Call, kind: str, now: float) -> FunctionQueue | None:
-        """Return the queue of a function's call; None if it waits in a usual one."""
+    def queue_for(self, call: Call, kind: str, now: float) -> FunctionQueue:
+        """Return the queue of a call whose function has its own, or was refused by an executor."""
         header = call.header
-        settings, is_batching = (
-            self.replicas.settings_of(header.name),
-            header.is_step and header.fields.step.batching,
-        )
+        settings, is_batching = self.replicas.settings_of(header.name), header.target.is_batching
         is_pinned = header.is_step and not settings.replicas and self._keeps_state(header.name)
-        is_refused = header.name in self._executors.refusals
-        if not (settings.batch_size or settings.replicas or is_batching or is_pinned or is_refused):
-            return None
         if settings.replicas:
             self.replicas.on_call(header.name, kind, now)
         key = FunctionKey(header.name, kind, is_pinned)

@@ -56,6 +56,15 @@ class Reserve:
     def is_light(self, client: CallerId, run_us: int) -> bool:
         return run_us <= SHORT_US and client not in self._heavy
 
+    def executor_for(self, client: CallerId, run_us: int, now: float) -> Executor | None:
+        """Return the reserved executor if a call that is not nested should go there."""
+        if not self._heavy and self.executor is None:
+            return None
+        if not self.is_light(client, run_us):
+            return None
+        self.note(client, run_us, now)
+        return self.executor if self.has_room else None
+
     def admits(self, client: CallerId, run_us: int) -> bool:
         return self.is_light(client, run_us) or (self._holders is not None and client not in self._holders)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, Header, count_of
-from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Ended, NeedsRules, State
+from ray_sched.core.calls.call import Target
+from ray_sched.core.calls.states import Ended, HandedOver, NeedsRules, Transition
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.stats.arrivals import MAX_NAME
 from ray_sched.wire.calls_pb2 import Outcome
@@ -19,8 +19,14 @@ MAX_FUNCTIONS: Final = 200
 """The most functions that are counted separately in one period. Further ones count together."""
 OTHERS: Final = "(others)"
 
-_BEGINS: Final = frozenset((SEND, HAND_OVER, EXPAND))
 _NO_FAILURES: Final = (Outcome.DONE, Outcome.CANCELLED)
+
+Logged = tuple[Transition, float, int]
+"""A call's transition, when the call came, and how many items it had."""
+
+
+def count_in(logged: list[Logged]) -> int:
+    return sum(map(itemgetter(2), logged))
 
 
 @dataclass(slots=True)
@@ -49,43 +55,39 @@ class Tallies:
 
     def __init__(self) -> None:
         self._by_title: dict[str, Tally] = {}
-        self._by_name: dict[str, Tally] = {}
-        """The tallies of `_by_title`, by the names in headers."""
         self._since = 0.0
         """When the present period began, in seconds of Unix time; 0 before the first one."""
 
-    def count(self, calls: Sequence[Call], event: str, state: State, now: float) -> None:
-        """Count a transition, before it is made. The calls are those of one function."""
-        header = calls[0].header
-        if event in _BEGINS:
-            tally = self._of(header)
-            for call in calls:
-                waited_s = now - (call.came_at if call.latest is None else _ready_at(call))
-                tally.waited_s += waited_s * call.count
-                if waited_s > tally.longest_wait_s:
-                    tally.longest_wait_s = waited_s
-            if event == HAND_OVER:
-                tally.calls += len(calls)
-        elif event == RETRY:
-            self._of(header).retries += len(calls)
-        elif event == END and isinstance(state, Ended) and not header.is_step:
-            tally = self._of(header)
-            # otherwise they were counted at an earlier end, and have lost their results
-            if not calls[0].is_over:
-                tally.calls += count_of(calls)
-            if state.kind not in _NO_FAILURES:
-                tally.failed += count_of(calls)
+    def on_begun(self, target: Target, logged: list[Logged], *, is_handed_over: bool) -> None:
+        """Count the waits of calls whose attempts have begun."""
+        tally = self._of(target)
+        for entry, came_at, count in logged:
+            waited_s = entry.at - (came_at if entry.before is None else _ready_at(entry.before))
+            tally.waited_s += waited_s * count
+            if waited_s > tally.longest_wait_s:
+                tally.longest_wait_s = waited_s
+        if is_handed_over:
+            tally.calls += len(logged)
 
-    def _of(self, header: Header) -> Tally:
-        name = header.fields.step.dag if header.is_step else header.name
-        if (tally := self._by_name.get(name)) is None:
-            title = name[:MAX_NAME].partition(GENERATED_MARK)[0]
-            if title not in self._by_title and len(self._by_title) >= MAX_FUNCTIONS:
-                title = OTHERS
-            tally = self._by_title.setdefault(title, Tally())
-            if len(self._by_name) < MAX_FUNCTIONS:
-                self._by_name[name] = tally
-        return tally
+    def on_retried(self, target: Target, logged: list[Logged]) -> None:
+        self._of(target).retries += len(logged)
+
+    def on_ended(self, target: Target, logged: list[Logged]) -> None:
+        if target.is_step:
+            return
+        tally = self._of(target)
+        tally.calls += count_in(logged)
+        for entry, _, count in logged:
+            if entry.before is not None and isinstance(entry.before.state, (Ended, HandedOver)):
+                tally.calls -= count  # it was counted before, and has lost its result
+            if isinstance(state := entry.state, Ended) and state.kind not in _NO_FAILURES:
+                tally.failed += count
+
+    def _of(self, target: Target) -> Tally:
+        title = (target.step_of if target.is_step else target.name)[:MAX_NAME].partition(GENERATED_MARK)[0]
+        if title not in self._by_title and len(self._by_title) >= MAX_FUNCTIONS:
+            title = OTHERS
+        return self._by_title.setdefault(title, Tally())
 
     def is_due(self, unix_s: float) -> bool:
         """Return whether the period is over. It also ends with its minute."""
@@ -95,19 +97,15 @@ class Tallies:
         """Return the counts of the present period, and begin the next one."""
         minute, self._since = _minute_of(self._since or unix_s), unix_s
         rows = [MinuteRow(minute, title, tally) for title, tally in self._by_title.items()]
-        self.clear()
-        return rows
-
-    def clear(self) -> None:
         self._by_title.clear()
-        self._by_name.clear()
+        return rows
 
 
 def _minute_of(unix_s: float) -> int:
     return int(unix_s // MINUTE_S) * MINUTE_S
 
 
-def _ready_at(call: Call) -> float:
-    """Return since when a queued call needs only its lock, its limit and an executor."""
-    before = None if call.latest is None else call.latest.before
-    return before.at if before is not None and isinstance(before.state, NeedsRules) else call.changed_at
+def _ready_at(queued: Transition) -> float:
+    """Return since when a call needs only its lock, its limit and an executor."""
+    before = queued.before
+    return before.at if before is not None and isinstance(before.state, NeedsRules) else queued.at

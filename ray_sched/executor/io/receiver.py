@@ -8,8 +8,8 @@ import os
 import select
 import threading
 from collections import deque
-from collections.abc import Callable, Container, Sized
-from typing import Final
+from collections.abc import Callable, Collection, Container, Sized
+from typing import Any, Final
 
 import zmq
 from google.protobuf.message import DecodeError
@@ -30,9 +30,10 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.curve import Keys
+from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
-from ray_sched.wire.sockets import bind_pull, receive
+from ray_sched.wire.sockets import bind_pull, receive, take_message
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +57,7 @@ class Receiver:
     Args:
         begin: Adds a call of the original protocol to the file of unfinished calls, and returns its number.
         on_typed: Gets our own messages, and their types.
+        on_broken: Gets a local channel that has ended, and has to close it.
         inbox: Gets the user messages, as bytes.
         emit: Gets all other events.
         max_message_bytes: The connection of a sender is closed if its message is larger.
@@ -72,6 +74,7 @@ class Receiver:
         layout: Layout,
         begin: Callable[[Destination], int],
         on_typed: Callable[[bytes, bytes], None],
+        on_broken: Callable[[LocalChannel], None],
         inbox: deque[bytes],
         emit: Callable[[Event], None],
         *,
@@ -84,6 +87,7 @@ class Receiver:
         self._max_name_bytes = max_name_bytes
         self._begin = begin
         self._on_typed = on_typed
+        self._on_broken = on_broken
         self._emit = emit
         self._warnings = RateLimitedWarnings(logger)
         self._receiving = threading.Lock()
@@ -107,7 +111,7 @@ class Receiver:
         """Whether the socket was not read until it was empty."""
         self._received = 0
         """Messages since `receive` was called."""
-        self._large: deque[tuple[Socket, list[bytes]]] = deque()
+        self._large: deque[tuple[Socket | LocalChannel, list[bytes]]] = deque()
         """Large messages. Each is parsed in a `receive` of its own."""
         self._process = os.getpid()
         self._left: dict[Socket, None] = {}
@@ -155,6 +159,12 @@ class Receiver:
     def closed(self) -> bool:
         """Whether the ports are closed."""
         return self._closed
+
+    def add_channel(self, channel: LocalChannel) -> None:
+        """Receive the messages of an Ingress from a local channel. Any thread may call this."""
+        assert self._readiness is not None
+        with contextlib.suppress(ValueError, OSError):  # the ports are closed
+            self._readiness.add_stream(channel)
 
     def wake(self) -> None:
         """Make a thread that receives return soon. Any thread may call this."""
@@ -213,7 +223,7 @@ class Receiver:
             return
         assert self._readiness is not None
         unwanted = () if calls and control else self._calls if control else self._work
-        for socket in [*self._left]:
+        for socket in [*self._left] if self._left else ():
             if socket not in unwanted:
                 del self._left[socket]
                 self._readiness.check(socket)
@@ -227,17 +237,19 @@ class Receiver:
             self._readiness.check_all()  # unread sockets are not reported again
             raise
 
-    def _read(self, sockets: list[Socket], unwanted: Container[Socket]) -> None:
+    def _read(self, sockets: Collection[Any], unwanted: Container[Socket]) -> None:
         """Receive from these sockets, except from unwanted ones."""
         assert self._readiness is not None
         if len(sockets) > 1:
-            sockets.sort(key=self._order.__getitem__)
+            sockets = sorted(sockets, key=lambda each: self._order.get(each, -1))
         for socket in sockets:
-            if socket in unwanted:
+            if type(socket) is LocalChannel:  # an Ingress sends only what there is room for
+                is_empty = self._receive_local(socket)
+            elif socket in unwanted:
                 if has_message(socket):  # this resets its descriptor
                     self._left[socket] = None
                 continue
-            if socket is self._messages:
+            elif socket is self._messages:
                 with self._reading_messages:
                     is_empty = self._receive_user_messages(BATCH)
                     self._has_user_messages = not is_empty
@@ -246,23 +258,37 @@ class Receiver:
             if not is_empty:
                 self._readiness.check(socket)
 
+    def _receive_local(self, channel: LocalChannel) -> bool:
+        """Handle what one read of a local channel brings. Returns whether no message is left."""
+        assert self._readiness is not None
+        if not (channel.received or channel.read()):
+            self._readiness.remove_stream(channel)
+            self._on_broken(channel)
+        try:
+            while channel.received and self._take(channel, channel.received.popleft()):
+                pass
+        except BaseException:
+            self._readiness.check(channel)
+            raise
+        return not channel.received
+
     def _receive_batch(self, socket: Socket) -> bool:
         """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
-        for number in range(BATCH):
-            try:
-                if number == 1 and not has_message(socket):
-                    return True
-                parts = receive(socket)
-            except zmq.Again:
+        for _ in range(BATCH):
+            if (parts := take_message(socket)) is None:
                 return True
-            self._received += 1
-            if self._received > 1 and len(parts[0]) > LARGE_BYTES and not self._stands_in:
-                self._large.append((socket, parts))
-                return False
-            self._handle(socket, parts)
-            if self._is_wanted:
-                return False
+            if not self._take(socket, parts):
+                break
         return False
+
+    def _take(self, socket: Socket | LocalChannel, parts: list[bytes]) -> bool:
+        """Handle a message, now or in the next `receive`. Returns whether further ones may follow now."""
+        self._received += 1
+        if self._received > 1 and len(parts[0]) > LARGE_BYTES and not self._stands_in:
+            self._large.append((socket, parts))
+            return False
+        self._handle(socket, parts)
+        return not self._is_wanted
 
     def _receive_user_messages(self, limit: int) -> bool:
         """As `_receive_batch`. The caller holds `_reading_messages`."""
@@ -274,12 +300,12 @@ class Receiver:
             self._handle(self._messages, parts)
         return False
 
-    def _handle(self, socket: Socket, parts: list[bytes]) -> None:
+    def _handle(self, socket: Any, parts: list[bytes]) -> None:
         try:
-            if len(parts) == 1:
-                self._takers[socket](parts[0])
-            elif len(parts) == 2 and self._takers[socket] == self._on_call:
+            if len(parts) == 2 and (type(socket) is LocalChannel or self._takers[socket] == self._on_call):
                 self._on_typed(*parts)
+            elif len(parts) == 1:
+                self._takers[socket](parts[0])
             else:
                 raise BadMessageError(f"a message of {len(parts)} parts: send one")
         except (BadMessageError, DecodeError) as error:

@@ -2,6 +2,9 @@
 
 The run thread reports changes. The I/O thread reports periodically, also while user code runs. The sockets
 have a ZeroMQ context of their own, so that they can be closed properly while the run thread hangs.
+
+The statuses for an Ingress on this machine take a local channel, on which its runs arrive, too. While that
+Ingress is not running, they wait in ZeroMQ, because the next one may be of another version.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import kinds, message_types
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
+from ray_sched.wire.local_channels import LocalChannel, connect
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import Channels, new_context
 
@@ -44,7 +48,8 @@ WORK_PERIOD_S: Final = 0.2
 class Reports:
     """Reports to the schedulers, and to the management node if there is one. Thread-safe.
 
-    `replaces_process` is True if the previous process of this executor did not end properly.
+    `replaces_process` is True if the previous process of this executor did not end properly. `on_channel`
+    gets each new local channel, and has to read it.
     """
 
     def __init__(
@@ -58,6 +63,7 @@ class Reports:
         journal: Journal,
         keys: Keys | None = None,
         *,
+        on_channel: Callable[[LocalChannel], None],
         replaces_process: bool = False,
     ) -> None:
         self.utilization = Utilization(now)
@@ -101,11 +107,16 @@ class Reports:
         self._state: tuple[object, ...] = ()
         """What the last status contained besides the load."""
         self._serialized_state = b""
+        self._state_number = random.SystemRandom().getrandbits(62) + 1
         self._lock = threading.RLock()  # a destructor may print while this thread reports
         self._context = new_context()
         self._sockets = Channels(self._context, SOCKETS, host_names=False, keys=keys)
         # The management node does not use CURVE.
         self._mgmt = Channels(self._context, SOCKETS, host_names=False)
+        self._channels: dict[str, LocalChannel] = {}
+        """The local channels, by the addresses of their schedulers."""
+        self._on_channel = on_channel
+        self._may_be_local = keys is None
         self._warnings = RateLimitedWarnings(logger)
         self._for_mgmt = ManagementReports(ip, tid, self._type)
         self._closed = False
@@ -124,11 +135,37 @@ class Reports:
             count = self.outcomes.recover(self._journal.records(), died)
             self._journal.snapshot = self.outcomes.snapshot
             self._save(None)
+            self._connect()
             if has_ended:
                 self.running = False
                 self._send_status(0.0)
                 self.running = True
             return count
+
+    def _connect(self) -> bool:
+        """Open the local channels that are missing and possible. Returns whether there is a new one."""
+        if not self._may_be_local or self._closed or len(self._channels) == len(self.outcomes.schedulers):
+            return False
+        layout, before = self._config.ports, len(self._channels)
+        own = tcp(self._ip, layout.port(layout.call, self._tid))
+        max_bytes = 2 * self._config.scheduler.max_message_bytes
+        for scheduler in self.outcomes.schedulers:
+            address = scheduler.address
+            if address in self._channels or (channel := connect(address, own, max_bytes)) is None:
+                continue
+            self._sockets.drop(address)
+            scheduler.has_to_repeat = True  # the Ingress ignores what ZeroMQ still delivers
+            self._channels[address] = channel
+            self._on_channel(channel)
+        return len(self._channels) > before
+
+    def on_broken(self, channel: LocalChannel) -> None:
+        """Close a local channel whose Ingress has ended."""
+        with self._lock:
+            self._channels = {
+                address: each for address, each in self._channels.items() if each is not channel
+            }
+        channel.close()
 
     def on_message(self, body: bytes, message_type: bytes, emit: Callable[[list[RunRequest]], None]) -> None:
         """Take in a message from an Ingress, and `emit` its new requests. Raises BadMessageError."""
@@ -214,7 +251,7 @@ class Reports:
                     request, work = self._work.popitem()
                     self.outcomes.progress(request, cb.Progress(work=work))
             self.outcomes.tick(now)
-            if self.outcomes.has_news:
+            if self._connect() or self.outcomes.has_news:
                 self._send_status(0.0)
 
     def end_all(self, died: pb.Outcome) -> None:
@@ -245,6 +282,7 @@ class Reports:
             self._load.forget_reported()
             if not self._journal.is_complete and not self._closed:  # the disk may have room again
                 self._save(None)
+            self._state = ()  # the Ingress should read all of this status
             self._send_status(self.last_utilization, blobs)
             if self.has_mgmt:
                 running = self.running and not self._is_stopped
@@ -288,6 +326,10 @@ class Reports:
             if not self._closed:
                 self._closed = True
                 self._journal.close(keep=self.outcomes.has_unconfirmed or not self.outcomes.has_ended)
+                until = time.monotonic() + linger_ms / 1000
+                for channel in self._channels.values():
+                    channel.wait_until_sent(until)
+                    channel.close()
                 self._sockets.close(linger_ms)
                 self._mgmt.close(linger_ms)
                 self._context.term()
@@ -295,52 +337,50 @@ class Reports:
     def _send_status(
         self, utilization: float, blobs: Sequence[str] = (), kept: Sequence[pb.KeptBlob] = ()
     ) -> None:
-        # Usually only the load is new. This has to be fast: the executor is idle until its scheduler knows
-        # it.
-        running = self.running and not self._is_stopped
+        # Usually only the runs are new. This has to be fast: the executor is idle until the Ingress knows it.
         state = (
-            self.functions,
-            utilization,
-            running,
-            self.wants_receipt,
-            self.last_utilization,
-            self.origin,
-            self.is_departing,
-            self.is_ending,
-        )
-        if state != self._state:
-            self._state = state
-            self._serialized_state = internal.ThreadStatus(
-                ip=self._ip,
-                tid=self._tid,
-                functions=self.functions if running else (),
-                utilization=utilization,
-                running=running and self._has_original_ports,
-                serves_ours=running and not self._has_original_ports,
-                type=self._type,
-                kind=self._kind,
-                process=self._process,
-                pid=os.getpid(),
-                wants_receipt=self.wants_receipt,
-                busy=self.last_utilization,
-                origin=self.origin,
-                is_departing=self.is_departing,
-                is_ending=self.is_ending,
-                reads_stored_arguments=True,
-            ).SerializeToString()
-        load = internal.ThreadStatus()
-        self._load.fill(load, self.open_runs, now := time.monotonic())
-        message = self._serialized_state + load.SerializeToString()
-        self._unsent_bytes = 0
+            self.functions, utilization, self.running, self._is_stopped, self.wants_receipt, self.origin,
+            self.is_departing, self.is_ending, self._load.state,
+        )  # fmt: skip
+        if state != self._state or blobs or kept:
+            self._state = () if blobs or kept else state
+            self._serialize_state(utilization)
+        runs, now = internal.ThreadStatus(), time.monotonic()
+        self._load.fill_runs(runs, self.open_runs(), now)
+        message, self._unsent_bytes = self._serialized_state + runs.SerializeToString(), 0
         for address, of_session in self.outcomes.take(now):
-            of_blobs = b""
+            status = message + of_session
             if blobs or kept:
-                prefix = blob_prefix(address)
-                of_blobs = internal.ThreadStatus(
-                    blobs=[name for name in blobs if name.startswith(prefix)],
-                    kept=[each for each in kept if each.name.startswith(prefix)],
-                ).SerializeToString()
-            self._push(address, message + of_session + of_blobs)
+                status += _of_blobs(blob_prefix(address), blobs, kept)
+            if address in self._channels:
+                self._channels[address].send([status])  # if that fails, the numbers show what is missing
+            else:
+                self._push(address, status)
+
+    def _serialize_state(self, utilization: float) -> None:
+        running = self.running and not self._is_stopped
+        self._state_number += 1
+        status = internal.ThreadStatus(
+            ip=self._ip,
+            tid=self._tid,
+            functions=self.functions if running else (),
+            utilization=utilization,
+            running=running and self._has_original_ports,
+            serves_ours=running and not self._has_original_ports,
+            type=self._type,
+            kind=self._kind,
+            process=self._process,
+            pid=os.getpid(),
+            state_number=self._state_number,
+            wants_receipt=self.wants_receipt,
+            busy=self.last_utilization,
+            origin=self.origin,
+            is_departing=self.is_departing,
+            is_ending=self.is_ending,
+            reads_stored_arguments=True,
+        )
+        self._load.fill_state(status)
+        self._serialized_state = status.SerializeToString()
 
     def _save(self, record: Record | None) -> None:
         """Add a record to the journal. With None, rewrite the journal."""
@@ -357,3 +397,11 @@ class Reports:
                 self._warnings.add("A report was dropped", f"the queue for {address} is full")
         except BadMessageError as error:
             self._warnings.add("A report was dropped", error)
+
+
+def _of_blobs(prefix: str, blobs: Sequence[str], kept: Sequence[pb.KeptBlob]) -> bytes:
+    """Return the fields of a status about the blobs of one scheduler."""
+    return internal.ThreadStatus(
+        blobs=[name for name in blobs if name.startswith(prefix)],
+        kept=[each for each in kept if each.name.startswith(prefix)],
+    ).SerializeToString()

@@ -98,7 +98,7 @@ def test_replies_may_come_in_any_order(server: zmq.Socket[bytes], connection: Co
 def test_replies_that_have_arrived_count_even_if_this_process_reads_them_late(
     server: zmq.Socket[bytes], connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ray_sched.client.transport.link.BATCH", 1)
+    monkeypatch.setattr("ray_sched.client.transport.port_sockets.BATCH", 1)
     replies: queue.Queue[object] = queue.Queue()
 
     def on_reply(reply: object) -> None:
@@ -211,7 +211,7 @@ def test_a_reply_that_came_while_the_program_was_busy_is_in_time(connection: Con
         assert is_busy.wait(WAIT_S)
         connection.send_request(PORT, [b"call"], "call", 0.0, replies.put)
         server.send_multipart([*server.recv_multipart()[:-1], b"accepted"])
-        eventually(lambda: has_message(connection._ports[PORT].socket), "the reply has arrived")
+        eventually(lambda: has_message(connection._ports[PORT]._socket), "the reply has arrived")
         may_go_on.set()
         assert replies.get(timeout=WAIT_S) == [b"accepted"]
 

@@ -114,6 +114,7 @@ def test_a_waiting_call_runs_if_its_dag_is_replaced_by_one_for_gpu_executors() -
     for name in CHAIN, CHAIN, ON_GPU:
         group.call(name)
     group.plans[CHAIN] = plan_of(dag(CHAIN, "h", gpu="h"))
+    group.dispatcher.routes.clear()
     assert group.finish(0) == [], "the GPU executor is busy"
     assert functions(group.finish(7)) == ["h"]
 
@@ -162,6 +163,7 @@ def test_calls_name_the_latest_version_of_the_code() -> None:
     group = Group(1)
     for code in 7, 8:
         group.dispatcher.codes["a"] = code
+        group.dispatcher.routes.clear()
         for name, codes in ("a", (code,)), (CHAIN, (code, 0, 0)):
             (run,) = group.call(name)
             assert run.header.codes == codes
@@ -173,6 +175,7 @@ def test_a_waiting_call_fails_if_its_dag_is_deleted() -> None:
     group.call()
     group.call(CHAIN, "waits")
     del group.plans[CHAIN]
+    group.dispatcher.routes.clear()
     assert group.finish(0) == []
     assert "no DAG 'chain' exists" in group.error("waits")
 

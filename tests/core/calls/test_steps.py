@@ -64,6 +64,7 @@ def test_a_dag_waits_until_one_of_its_steps_was_sent() -> None:
 def test_a_running_call_keeps_its_dag_if_that_is_replaced(group: Group) -> None:
     b, c = branches(group)
     group.plans[DIAMOND] = plan_of(dag(DIAMOND, "x"))
+    group.dispatcher.routes.clear()
     assert functions(group.finish(b) + group.finish(c)) == ["d"]
 
 

@@ -12,6 +12,7 @@ from tests.world.messages import CHAIN, functions, header, ids
 
 def serve(group: Group, **kinds: str) -> None:
     group.dispatcher.functions.replicas.learn({}, kinds)
+    group.dispatcher.routes.clear()
 
 
 def test_a_running_call_ends_on_the_old_release_and_waiting_ones_move_in_order() -> None:

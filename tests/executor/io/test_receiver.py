@@ -49,6 +49,7 @@ class Fixture:
             WIDE,
             self.note,
             lambda *parts: self.typed.append(parts),
+            lambda channel: channel.close(),
             self.inbox,
             self.emit,
             max_message_bytes=100_000,

@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import repeat
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.call import Call, Header, count_of
+from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.inputs import Inputs
@@ -27,6 +28,7 @@ from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of, is_private
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.core.owner.dispatch.pacing import Pacing
+from ray_sched.core.owner.dispatch.routes import Route, Routes
 from ray_sched.core.owner.dispatch.run_messages import RunMessages, constant_part
 from ray_sched.core.owner.dispatch.splitting import Splitting
 from ray_sched.core.owner.notices import Notices, ToPause, Unsendable
@@ -48,7 +50,6 @@ from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import Policy, Request, Rng
-from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -64,6 +65,7 @@ PIN_PAUSE_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
 NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
+_UNKNOWN_US: Final = repeat(LONG_US)
 MAX_RUNS_AT_ONCE: Final = 200
 """The most messages that are sent before the Ingress reads its ports again."""
 
@@ -87,7 +89,6 @@ class Dispatcher:
     ) -> None:
         self.waiting = WaitingCalls()
         self.splitting = Splitting(table, self.waiting, sessions)
-        self.arrivals = Arrivals()
         self.plans: dict[str, Plan] = {}
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
@@ -116,6 +117,7 @@ class Dispatcher:
             self._is_short, rules.executor_of,
             lambda call: self._request_with_references(call, call.header.name),
         )  # fmt: skip
+        self.routes = Routes(self.plans, self.codes, self.functions)
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
         )
@@ -135,7 +137,7 @@ class Dispatcher:
         if not self._originals.are_known:
             return
         if not header.is_dag:
-            self._originals.check_function(header, self._kind_of(header), now)
+            self._originals.check_function(header, self.routes[header.target].kind, now)
         elif (plan := self.plans.get(header.name)) is not None:
             self._originals.check_dag(header, plan, now)
         if header.fields.can_send_values and self._lacks_ours(header, now):
@@ -149,7 +151,7 @@ class Dispatcher:
 
     def _lacks_ours(self, header: Header, now: float) -> bool:
         if not header.is_dag:
-            return not self._originals.has_ours(self._kind_of(header), now)
+            return not self._originals.has_ours(self.routes[header.target].kind, now)
         names, continuation = [header.name], header.fields.continuation
         while continuation.name:
             names.append(continuation.name)
@@ -159,10 +161,11 @@ class Dispatcher:
 
     def has_room(self, header: Header, now: float) -> bool:
         """Return whether a new call would not have to wait."""
-        plan = self.plans.get(header.name) if header.is_dag else None
+        if header.is_dag and header.name not in self.plans:
+            return True  # it is refused
+        kind, _, _, plan, _ = self.routes[header.target]
         if plan is not None and not self._originals.runs_on_ours(plan, now):
             return True
-        kind = plan.kinds[0] if plan else self._kind_of(header)
         pools = self._executors.room[kind], self._executors.free[kind]
         is_first = all(queue.deepest < 0 for queue in self.waiting.lanes[kind])
         is_first &= not any(key.function == header.name for key in self.waiting.by_function)
@@ -185,28 +188,31 @@ class Dispatcher:
         Raises RaySchedError if none of the calls can run, and has then changed nothing. Only a call that
         `is_new`, or a continuation, is refused for a lack of executors.
         """
-        call, header = calls[0], calls[0].header
-        if header.is_dag:
-            plan = self._plan(header.name)
-            if not self._is_chain_for_ours(call, plan, is_new, again, now):
-                return
-            queue, run_us = self.waiting.lanes[plan.kinds[0]].ours, self._work_us(plan.names)
+        call = calls[0]
+        header = call.header
+        route = self.routes[header.target]
+        if route.plan is None:
+            queue = self._queue_of_function(call, route, is_new, now)
+        elif self._is_chain_for_ours(call, route, is_new, again, now):
+            queue = self.waiting.lanes[route.kind].ours
         else:
-            queue, run_us = self._queue_of_function(call, is_new, now), self._executors.usual_us(header.name)
+            return
         if not header.depth:
-            self._reserves[queue.kind].note(call.turn, run_us, now)
+            self._reserves[route.kind].note(call.turn, self._work_us(route.functions), now)
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         if header.is_of_map and type(queue) is FunctionQueue:
             calls = [item for each in calls for item in self.splitting.into_items(each, now)]
         self.waiting.add(queue, calls, first)
 
-    def _is_chain_for_ours(self, call: Call, plan: Plan, is_new: bool, again: bool, now: float) -> bool:
+    def _is_chain_for_ours(self, call: Call, route: Route, is_new: bool, again: bool, now: float) -> bool:
         """Return True if one of our executors will run a whole DAG.
 
         Otherwise hand the call over, begin its steps, or let it wait until it is clear which of the two it
         needs.
         """
+        plan = route.plan
+        assert plan is not None
         if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
             _check_functions(plan, call.arguments)
         if self._originals.get_dag(call, plan, again, now) and self._hand_over_dag(plan, call, now):
@@ -216,30 +222,32 @@ class Dispatcher:
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {NO_PIN}")
             self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return False
-        if plan.is_chain and not self.functions.needs_steps(plan.names):
+        if route.is_usual and not (self._executors.refusals and self._is_refused(route)):
             return True
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._may_come(kind, now):
                 raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self.to_add[kind]}")
         self._dag_runs.begin(call, plan, now)
-        self.arrivals.on_dag(plan.name, plan.names, now)
         return False
 
-    def _queue_of_function(self, call: Call, is_new: bool, now: float) -> CallQueue:
-        header = call.header
-        kind = self._kind_of(header)
+    def _queue_of_function(self, call: Call, route: Route, is_new: bool, now: float) -> CallQueue:
+        header, kind = call.header, route.kind
         if kind not in self._known_kinds and not self.functions.replicas.is_deployed(header.name):
             raise BadMessageError(kinds.unknown(kind, self._known_kinds))
-        queue: CallQueue | None = self.functions.queue_for(call, kind, now)
-        if queue is None:
-            # Without original executors, all clients take turns in one queue.
-            is_for_any = self._originals.may_run(call, kind, now) if self._originals.are_known else True
-            lane = self.waiting.lanes[kind]
-            queue = lane.any if is_for_any and not header.is_step else lane.ours
-        may_refuse = is_new and not header.depth and (queue.deepest < 0 or queue in self._no_executor_since)
-        if may_refuse and not self._executors.room[kind].available.items:
+        queue: CallQueue
+        if not route.is_usual or header.name in self._executors.refusals:
+            queue = self.functions.queue_for(call, kind, now)
+        elif header.is_step or (self._originals.are_known and not self._originals.may_run(call, kind, now)):
+            queue = self.waiting.lanes[kind].ours
+        else:  # without original executors, all clients take turns in one queue
+            queue = self.waiting.lanes[kind].any
+        may_refuse = is_new and not header.depth and not self._executors.room[kind].available.items
+        if may_refuse and (queue.deepest < 0 or queue in self._no_executor_since):
             self._check_may_wait(header.name, kind, now)
         return queue
+
+    def _is_refused(self, route: Route) -> bool:
+        return not self._executors.refusals.keys().isdisjoint(route.functions)
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
@@ -272,16 +280,6 @@ class Dispatcher:
                         f"no {kinds.noun(queue.kind)} for {call.header.name!r} {when}: {to_add}"
                     ),
                 )
-
-    def _kind_of(self, header: Header) -> str:
-        of_function = self.functions.replicas.kinds.get(header.name, kinds.CPU)
-        return header.kind if header.kind and not kinds.is_release(of_function) else of_function
-
-    def _plan(self, name: str) -> Plan:
-        plan = self.plans.get(name)
-        if plan is None:
-            raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
-        return plan
 
     def _can_run(self, queue: CallQueue) -> bool:
         """Return whether a known executor could run calls of the queue, however busy it is."""
@@ -324,7 +322,8 @@ class Dispatcher:
         executors, waiting = self._executors, self.waiting
         if self.functions.replicas.has_other_kinds:
             self._follow_releases(now)
-        executors.look_ahead(now, waiting.count)
+        if executors.ahead:
+            executors.look_ahead(now, waiting.count)
         for _ in range(MAX_RUNS_AT_ONCE):
             found: tuple[CallQueue, Call, Executor | None] | None
             found = self._near_data.next(now) if waiting.near else None
@@ -357,8 +356,11 @@ class Dispatcher:
         executors, lanes = self._executors, self.waiting.lanes
         for kind, (for_any, ours) in lanes.items():
             has_room = executors.room[kind].available.items
-            if has_room and ours.deepest >= 0:  # the deepest call first, then the oldest
-                ready = [(queue, queue.first(), None) for queue in (for_any, ours) if queue.deepest >= 0]
+            if has_room and ours.deepest >= 0:
+                if for_any.deepest < 0:
+                    return ours, ours.first(), None
+                # the deepest call first, then the oldest
+                ready = [(queue, queue.first(), None) for queue in (for_any, ours)]
                 return min(ready, key=lambda each: (-each[1].header.depth, each[1].came_at))
             if for_any.deepest >= 0 and (has_room or self._is_free(kind)):
                 return for_any, for_any.first(), None
@@ -388,48 +390,51 @@ class Dispatcher:
         return self.plans[header.name].names if header.name in self.plans else ()
 
     def _work_us(self, functions: Sequence[str]) -> int:
-        return sum([self._executors.run_us.get(name, LONG_US) for name in functions])
+        return sum(map(self._executors.run_us.get, functions, _UNKNOWN_US))
 
     def _send(self, queue: CallQueue, call: Call, executor: Executor | None, now: float) -> bool:
         """Send a call, and those behind it that fit. Returns False if the policy refuses all executors."""
-        header, executors, kind = call.header, self._executors, queue.kind
-        is_producer = self._pacing.needs_check(call, now)
+        header, executors = call.header, self._executors
+        is_producer = self._inputs.of and self._pacing.needs_check(call, now)
         if is_producer and self._pacing.hold(call, self.waiting, now):
             return True
-        functions: tuple[str, ...] = (header.name,)
-        if header.is_dag:
-            plan = self._plan(header.name)
-            is_chain = plan.is_chain and not self.functions.needs_steps(plan.names)
-            if not is_chain or plan.kinds[0] != kind:  # the DAG or a function was replaced
-                self.waiting.remove(call)
-                self.place([call], now)
-                return True
-            functions = plan.chain
-        run_us, request = self._work_us(functions), self._request_of(call, functions[0], kind)
-        if executor is None and call.inputs:
-            executor = self._near_data.nearest(call, kind)
-        if executor is None and header.lock:
-            executor = self._executor_of_lock(call, kind)
-        executor = executor or self._reserved_for(call, kind, run_us, now)
-        executor = executor or self._choice.for_call(
-            header, request, kind, queue is self.waiting.lanes[kind].any
-        )
+        route = self.routes[header.target]
+        if header.is_dag and (route.kind != queue.kind or not route.is_usual or self._is_refused(route)):
+            self.waiting.remove(call)  # the DAG or a function was replaced
+            self.place([call], now)
+            return True
+        run_us, request = self._work_us(route.functions), self._request_of(call, route, queue.kind)
+        executor = executor or self._choose(queue, call, request, run_us, now)
         if executor is None:
             return False
         if not executor.reports:
             self.splitting.shorten(call, 1, now)
             self._hand_over_call(queue, call, executor, now)
             return True
-        is_alone = request.references or (call.inputs and queue not in self.waiting.lanes[kind])
         if is_producer:  # a producer fills the executor, or a slow round trip would let many pass unchecked
-            is_alone, run_us = True, max(run_us, executors.room_us(executor))
-        most = 1 if is_alone else self._most_for(executor, call, run_us, now)
+            most, run_us = 1, max(run_us, executors.room_us(executor))
+        elif self.waiting.count == 1 or request.references or (call.inputs and self._is_near(queue)):
+            most = 1
+        else:
+            most = self._most_for(executor, call, run_us, now)
         calls = self.waiting.take(queue, call, most)
-        self._send_runs(calls, functions, executor, now)
-        executors.add_runs(executor, run_us, count_of(calls), now)
-        executor.client = call.turn
-        self._choice.set_last(header.name, executor)
+        self._send_runs(calls, route, executor, run_us, now)
         return True
+
+    def _is_near(self, queue: CallQueue) -> bool:
+        return queue not in self.waiting.lanes[queue.kind]
+
+    def _choose(
+        self, queue: CallQueue, call: Call, request: Request, run_us: int, now: float
+    ) -> Executor | None:
+        header, kind = call.header, queue.kind
+        if call.inputs and (executor := self._near_data.nearest(call, kind)):
+            return executor
+        if header.lock and (executor := self._executor_of_lock(call, kind)):
+            return executor
+        if not header.depth and (executor := self._reserves[kind].executor_for(call.turn, run_us, now)):
+            return executor
+        return self._choice.for_call(header, request, kind, queue is self.waiting.lanes[kind].any)
 
     def _most_for(self, executor: Executor, call: Call, run_us: int, now: float) -> int:
         """Return how many calls an executor gets at once. A block with more items is split."""
@@ -449,29 +454,19 @@ class Dispatcher:
         """Send calls of a function with batches or `setup`, unless it is the turn of the `other` call."""
         if (taken := self.functions.take(other, now)) is None:
             return False
-        calls, executor, name = taken.calls, taken.executor, taken.calls[0].header.name
-        self._send_runs(calls, (name,), executor, now, taken.pin, taken.is_batch)
-        self._executors.add_runs(executor, self._executors.usual_us(name), len(calls), now, taken.is_batch)
-        executor.client = calls[0].turn
-        self._choice.set_last(name, executor)
+        header = taken.calls[0].header
+        route, run_us = self.routes[header.target], self._executors.usual_us(header.name)
+        self._send_runs(taken.calls, route, taken.executor, run_us, now, taken.pin, taken.is_batch)
         return True
 
     def _is_short(self, call: Call, kind: str) -> bool:
         return self._reserves[kind].admits(call.turn, self._executors.usual_us(call.header.name))
 
-    def _reserved_for(self, call: Call, kind: str, run_us: int, now: float) -> Executor | None:
-        reserve = self._reserves[kind]
-        if call.header.depth or not reserve.is_light(call.turn, run_us):
-            return None
-        reserve.note(call.turn, run_us, now)
-        return reserve.executor if reserve.has_room else None
-
-    def _request_of(self, call: Call, function: str, kind: str) -> Request:
+    def _request_of(self, call: Call, route: Route, kind: str) -> Request:
         """Return the request for the policy. With one machine, it needs no references to data."""
-        room = self._executors.room[kind]
-        if len((room if room.available.items else self._executors.free[kind]).by_ip) <= 1:
-            return _without_references(function)
-        return self._request_with_references(call, function)
+        if len(self._executors.room[kind].by_ip or self._executors.free[kind].by_ip) <= 1:
+            return _without_references(route.functions[0])
+        return self._request_with_references(call, route.functions[0])
 
     def _request_with_references(self, call: Call, function: str) -> Request:
         header, arguments = call.header, self._messages.arguments_of(call)
@@ -481,36 +476,29 @@ class Dispatcher:
         return Request(function, [key for each in given for key in references_of(each.values)])
 
     def _send_runs(
-        self, calls: list[Call], functions: tuple[str, ...], executor: Executor, now: float,
+        self, calls: list[Call], route: Route, executor: Executor, run_us: int, now: float,
         pin: str = "", is_batch: bool = False,
     ) -> None:  # fmt: skip
-        """Send calls to one of our executors in one message.
+        """Send calls to one of our executors in one message. `run_us` is the expected run time of each.
 
         They have one header, unless they are a batch.
         """
-        header, session = calls[0].header, self._sessions.by_address[executor.address]
+        header, executors = calls[0].header, self._executors
+        session = self._sessions.by_address[executor.address]
         message = self._messages.own_part(calls, executor.ip, is_batch, now)
-        codes = () if pin else tuple([self.codes.get(name, 0) for name in functions])
-        constant = constant_part(None if is_batch else header, functions, codes, pin)
+        constant = constant_part(
+            None if is_batch else header, route.functions, () if pin else route.codes, pin
+        )
         numbers = self._sessions.send(session, calls, constant, message)
-        sent = Sent(executor.address, session.id, (self._executors.room[executor.kind].sizes,))
+        sent = Sent(executor.address, session.id, (executors.room[executor.kind].sizes,))
         self._table.transition(calls, SEND, now, sent, runs=numbers)
-        if is_batch:
-            for call in calls:
-                self._count(call.header, functions, [executor], 1, now)
-        else:
-            self._count(header, functions, [executor] * len(functions), count_of(calls), now)
-
-    def _count(
-        self, header: Header, functions: tuple[str, ...], picked: Sequence[Executor], calls: int, now: float
-    ) -> None:
-        self.sent += calls
-        if self._executors.limits_calls:
-            self._executors.note_calls(picked)
-        for _ in range(calls if header.is_dag else 0):
-            self.arrivals.on_dag(header.name, functions, now)
-        if not header.is_dag and not header.is_step:
-            self.arrivals.on_function(header.name, calls)
+        count = session.sent + 1 - numbers[0]
+        self.sent += count
+        if executors.limits_calls:
+            executors.note_calls([executor] * (count if is_batch else len(route.functions)))
+        executors.add_runs(executor, run_us, count, now, is_batch)
+        executor.client = calls[0].turn
+        self._choice.set_last(header.name, executor)
 
     # --- to original executors ---
 
@@ -524,7 +512,7 @@ class Dispatcher:
         self.waiting.take(queue, call, 1)
         message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
         self._effects.to_originals.append((executor, original_messages.CALL, message))
-        self._hand_over(call, (header.name,), [executor], (self._executors.free[queue.kind].sizes,), now)
+        self._hand_over(call, [executor], (self._executors.free[queue.kind].sizes,), now)
         self._executors.book(executor)
 
     def _hand_over_dag(self, plan: Plan, call: Call, now: float) -> bool:
@@ -555,21 +543,17 @@ class Dispatcher:
             plan, header, call.id, given, picked, unix_s
         )
         sizes = tuple([executors.functions[name].sizes for name in plan.names])
-        self._hand_over(call, plan.names, picked, sizes, now)
+        self._hand_over(call, picked, sizes, now)
         return True
 
     def _hand_over(
-        self,
-        call: Call,
-        functions: tuple[str, ...],
-        picked: list[Executor],
-        sizes: tuple[Candidates, ...],
-        now: float,
+        self, call: Call, picked: list[Executor], sizes: tuple[Candidates, ...], now: float
     ) -> None:
         self._table.transition(
             [call], HAND_OVER, now, HandedOver(tuple([each.address for each in picked]), sizes)
         )
-        self._count(call.header, functions, picked, 1, now)
+        self.sent += 1
+        self._executors.note_calls(picked)
         self._handed_over.add(call, now)
         self._inputs.on_over([call], now)
 

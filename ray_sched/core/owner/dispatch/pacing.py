@@ -106,7 +106,7 @@ class Pacing:
         """The line of each producer, and its entries in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
         """The line in front of each consumer or function, with the last producer that has joined it there."""
-        self._early: dict[CallerId, EarlyCalls] = {}
+        self.early: dict[CallerId, EarlyCalls] = {}
         self._ready: dict[Function, dict[Call, None]] = {}
         """Calls that have got their large inputs. Some may have started since."""
 
@@ -158,7 +158,7 @@ class Pacing:
 
         A new call does not overtake an early one.
         """
-        until, early = call.came_at + EARLY_S, self._early.get(call.turn)
+        until, early = call.came_at + EARLY_S, self.early.get(call.turn)
         if now >= until:
             return self._join_line(call, now)
         if early is None:
@@ -166,7 +166,7 @@ class Pacing:
                 return True
             if (backlog := self._backlog_of_client(call.turn)) is None:
                 return False
-            early = self._early[call.turn] = EarlyCalls(backlog, until, {})
+            early = self.early[call.turn] = EarlyCalls(backlog, until, {})
         early.calls[call] = None
         return True
 
@@ -289,12 +289,12 @@ class Pacing:
         """When `release_due` or `take_early` has something to do."""
         if self.lines and any(map(self._may_move, self.lines)):
             return -math.inf
-        return min(early.until for early in self._early.values()) if self._early else math.inf
+        return min(early.until for early in self.early.values()) if self.early else math.inf
 
     def take_early(self, now: float) -> list[Call]:
         """Return the early calls that have to go back to the front of their queues, the oldest first."""
-        clients = [client for client, early in self._early.items() if early.until <= now]
-        calls = [call for client in clients for call in self._early.pop(client).calls]
+        clients = [client for client, early in self.early.items() if early.until <= now]
+        calls = [call for client in clients for call in self.early.pop(client).calls]
         return [call for call in calls if isinstance(call.state, NeedsInputs)]
 
     def release_due(self, now: float) -> None:
@@ -345,7 +345,7 @@ class Pacing:
 
     def backlog_for(self, call: Call) -> Unread | None:
         """Return the backlog that a call waits for, as it was last seen."""
-        if (early := self._early.get(call.turn)) is not None and call in early.calls:
+        if (early := self.early.get(call.turn)) is not None and call in early.calls:
             return early.backlog
         line, _ = self._places.get(call, (None, None))
         return None if line is None else line.backlog

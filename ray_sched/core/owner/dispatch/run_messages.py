@@ -6,12 +6,18 @@ A message has two parts. The constant part is the same for many messages, so it 
 from __future__ import annotations
 
 from functools import lru_cache
+from operator import attrgetter
+from typing import Final
 
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.owner.dag_runs import DagRuns
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
+
+_id_of: Final = attrgetter("id")
+_arguments_of: Final = attrgetter("arguments")
+_failures_of: Final = attrgetter("failures")
 
 
 class RunMessages:
@@ -31,20 +37,21 @@ class RunMessages:
 
         A step has the id of its DAG call.
         """
-        if calls[0].header.is_of_map and any([call.count > 1 for call in calls]):
+        header = calls[0].header
+        if header.is_of_map and any([call.count > 1 for call in calls]):
             return _run_of_blocks(calls)
-        if calls[0].header.is_step or is_batch:
+        if header.is_step or is_batch:
             wholes, arguments = [*map(self._dag_runs.whole, calls)], [*map(self.arguments_of, calls)]
         else:
-            wholes, arguments = calls, [call.arguments for call in calls]
+            wholes, arguments = calls, [*map(_arguments_of, calls)]
         if self._inputs.of:
             arguments = [
                 own + self._inputs.serialized(call, ip, now) if call.inputs else own
                 for own, call in zip(arguments, calls, strict=True)
             ]
-        message = pb.Run(ids=[whole.id for whole in wholes], arguments=arguments)
-        if any(failures := [whole.failures for whole in wholes]):
-            message.failures.extend(failures)
+        message = pb.Run(ids=[*map(_id_of, wholes)], arguments=arguments)
+        if any(map(_failures_of, wholes)):
+            message.failures.extend(map(_failures_of, wholes))
         if is_batch:
             message.headers.extend([call.header.raw for call in calls])
         return message

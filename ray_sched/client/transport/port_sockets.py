@@ -1,0 +1,134 @@
+"""The ways in which a client's requests reach a port of the scheduler. Nothing here is thread-safe."""
+
+from __future__ import annotations
+
+import math
+import time
+from abc import ABC, abstractmethod
+from collections import OrderedDict
+from typing import Final
+
+import zmq
+
+from ray_sched.client.transport.link import Link
+from ray_sched.wire import local_channels
+from ray_sched.wire.readiness import Readiness, Socket, has_message
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
+from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, refuses, send_part
+
+BATCH: Final = 256
+"""Messages that are taken from one socket before the next one."""
+REPLACED_S: Final = 1.0
+"""A scheduler that has its TCP port for this time, but takes no local channel, will not take one."""
+
+
+class PortSocket(ABC):
+    """The connection to a port of the scheduler."""
+
+    def __init__(self, readiness: Readiness) -> None:
+        self.unsent: OrderedDict[int, list[bytes]] = OrderedDict()
+        """Requests that `send` has not taken yet, by number."""
+        self._readiness = readiness
+
+    @abstractmethod
+    def send(self, frames: list[bytes]) -> bool:
+        """Send a request. Returns False if there is no connection, or no room."""
+
+    def is_readable(self) -> bool:
+        """Return whether a send has hidden a reply from `Readiness`. If so, its next wait finds it."""
+        return False
+
+    def is_replaced(self) -> bool:
+        """Return whether the scheduler that now has the port needs another kind of connection."""
+        return False
+
+    def close(self) -> None:  # noqa: B027  # ZeroMQ's sockets are closed with their context
+        """Close the connection."""
+
+
+class ZeroMqPortSocket(PortSocket):
+    def __init__(self, socket: Socket, readiness: Readiness) -> None:
+        super().__init__(readiness)
+        self._socket = socket
+
+    def send(self, frames: list[bytes]) -> bool:
+        try:
+            for frame in frames[:-1]:
+                send_part(self._socket, frame, DONTWAIT_SNDMORE)
+            send_part(self._socket, frames[-1], DONTWAIT)
+        except zmq.Again:
+            return False
+        return True
+
+    def is_readable(self) -> bool:
+        if is_readable := has_message(self._socket):
+            self._readiness.check(self._socket)
+        return is_readable
+
+
+class RelayedPortSocket(ZeroMqPortSocket):
+    """A port of the scheduler that is reached through the relay."""
+
+    def __init__(self, link: Link, port: int, readiness: Readiness) -> None:
+        super().__init__(link.socket, readiness)
+        self._link = link
+        self._port = b"%d" % port
+
+    def send(self, frames: list[bytes]) -> bool:
+        return self._link.has_room and self._link.send(self._port, frames)
+
+
+class LocalPortSocket(PortSocket):
+    """The port for calls of an Ingress on this machine. The answers for `reply_to` come back on it."""
+
+    def __init__(self, address: str, reply_to: str, readiness: Readiness) -> None:
+        super().__init__(readiness)
+        self._address = address
+        self._reply_to = reply_to
+        self._channel: local_channels.LocalChannel | None = None
+        self._tcp_only_since = math.inf
+
+    def connect(self) -> bool:
+        """Open a channel, and return whether that has worked."""
+        self._channel = local_channels.connect(self._address, self._reply_to, MAX_VALUE_BYTES)
+        if self._channel is None:
+            return False
+        self._readiness.add_stream(self._channel)
+        self._tcp_only_since = math.inf
+        return True
+
+    def send(self, frames: list[bytes]) -> bool:
+        if self._channel is None:
+            self.connect()
+        return self._channel is not None and self._channel.send(frames)
+
+    def take(self, messages: list[list[bytes]]) -> None:
+        """Add the messages of one read to the list."""
+        assert self._channel is not None
+        is_open = self._channel.read()
+        messages += self._channel.received
+        self._channel.received.clear()
+        if not is_open:
+            self.close()
+
+    def is_replaced(self) -> bool:
+        if self._channel is not None or self.connect():
+            return False
+        now = time.monotonic()
+        self._tcp_only_since = math.inf if refuses(self._address) else min(self._tcp_only_since, now)
+        return now - self._tcp_only_since >= REPLACED_S
+
+    def close(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            self._readiness.remove_stream(channel)
+            channel.close()
+
+
+def take_messages(socket: Socket, messages: list[list[bytes]]) -> bool:
+    """Add up to `BATCH` waiting messages to the list. Return whether there may be more."""
+    for _ in range(BATCH):
+        if not has_message(socket):
+            return False
+        messages.append(receive(socket))
+    return True

@@ -1,0 +1,91 @@
+"""Derives all counts of calls from the table's log of transitions.
+
+The table only appends to that log, so no count delays a message. The counts follow in bulk: several times a
+second, and before anybody reads them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from ray_sched.core.calls.call import Target
+from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Ended, Sent
+from ray_sched.core.calls.table import TransitionLog
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.stats.arrivals import Arrivals
+from ray_sched.core.stats.call_counts import CallCounts
+from ray_sched.core.stats.tallies import Logged, Tallies, count_in
+from ray_sched.wire.calls_pb2 import Outcome
+
+_HAS_RETURNED = Outcome.DONE, Outcome.INVALID
+
+
+class Books:
+    """The counts of one Ingress. Call `update` before a DAG changes in `plans`."""
+
+    def __init__(self, log: TransitionLog, plans: Mapping[str, Plan]) -> None:
+        self._log = log
+        self._plans = plans
+        self._tallies = Tallies()
+        self._arrivals = Arrivals()
+        self._counts = CallCounts()
+
+    @property
+    def tallies(self) -> Tallies:
+        """The counts for the history."""
+        self.update()
+        return self._tallies
+
+    @property
+    def arrivals(self) -> Arrivals:
+        """The counts for the management node."""
+        self.update()
+        return self._arrivals
+
+    @property
+    def counts(self) -> CallCounts:
+        """The counts for `ray-sched status`."""
+        self.update()
+        return self._counts
+
+    def update(self) -> None:
+        """Count the logged transitions, and empty the log."""
+        dag_calls = defaultdict[str, list[float]](list)
+        for (target, event), logged in self._log.items():
+            if event in (SEND, HAND_OVER, EXPAND):
+                self._tallies.on_begun(target, logged, is_handed_over=event == HAND_OVER)
+                if target.is_dag:
+                    dag_calls[target.name] += [entry.at for entry, _, _ in logged]
+                elif not target.is_step:
+                    self._arrivals.on_function(target.name, count_in(logged))
+            elif event == RETRY:
+                self._tallies.on_retried(target, logged)
+            elif event == END:
+                self._tallies.on_ended(target, logged)
+                self.on_returned(target, _count_returned(logged))
+        self._log.clear()
+        for name, times in dag_calls.items():
+            functions = self._plans[name].names if name in self._plans else ()
+            for at in sorted(times):
+                self._arrivals.on_dag(name, functions, at)
+
+    def on_returned(self, target: Target, count: int) -> None:
+        """Count runs in which a function, or each function of a chain, has returned."""
+        plan = self._plans.get(target.name) if target.is_dag else None
+        for name in (plan.names if plan else (target.name,)) if count else ():
+            self._counts.add(name, count, 0)
+
+    def on_failed(self, function: str) -> None:
+        """Count a failed run. The log does not say which function of a chain has failed."""
+        self._counts.add(function, 0, 1)
+
+
+def _count_returned(ended: list[Logged]) -> int:
+    """Return how many of these calls have ended with a result from an executor."""
+    returned = 0
+    for entry, _, count in ended:
+        was_sent = entry.before is not None and type(entry.before.state) is Sent
+        if was_sent and isinstance(state := entry.state, Ended) and state.kind in _HAS_RETURNED:
+            returned += count
+    return returned
