@@ -198,7 +198,8 @@ class Connection:
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
                 self._has_unsent = True
-            if to.is_readable() or to.unsent or timeout_s < IDLE_S:
+            if to.unsent or timeout_s < IDLE_S or to.has_reply():
+                to.check()
                 self._wake.wake()
 
     def request(
@@ -437,7 +438,7 @@ class Connection:
             for port in waiting:
                 if port.send(next(iter(port.unsent.values()))):
                     port.unsent.popitem(last=False)
-                    port.is_readable()
+                    port.check()
                 else:
                     self._next_due = time.monotonic() + RESEND_S
                     blocked.add(port)

@@ -34,9 +34,12 @@ class PortSocket(ABC):
     def send(self, frames: list[bytes]) -> bool:
         """Send a request. Returns False if there is no connection, or no room."""
 
-    def is_readable(self) -> bool:
-        """Return whether a send has hidden a reply from `Readiness`. If so, its next wait finds it."""
+    def has_reply(self) -> bool:
+        """Return whether a reply has come that a send has hidden from `Readiness`."""
         return False
+
+    def check(self) -> None:  # noqa: B027  # a send hides nothing on a local channel
+        """Let the next wait of `Readiness` look for replies."""
 
     def is_replaced(self) -> bool:
         """Return whether the scheduler that now has the port needs another kind of connection."""
@@ -60,10 +63,11 @@ class ZeroMqPortSocket(PortSocket):
             return False
         return True
 
-    def is_readable(self) -> bool:
-        if is_readable := has_message(self._socket):
-            self._readiness.check(self._socket)
-        return is_readable
+    def has_reply(self) -> bool:
+        return has_message(self._socket)
+
+    def check(self) -> None:
+        self._readiness.check(self._socket)
 
 
 class RelayedPortSocket(ZeroMqPortSocket):
