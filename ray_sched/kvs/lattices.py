@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import builtins
 import math
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -30,7 +30,9 @@ S = TypeVar("S", bound="SetLattice")
 C = TypeVar("C", bound="Causal")
 
 
-class Lattice(ABC):
+class Lattice:
+    """An abstract class. It is no `ABC`, which would make the many `isinstance` of each request slow."""
+
     type: ClassVar[anna.LatticeType]
 
     def merge(self: L, other: L) -> L:

@@ -4,26 +4,23 @@ Every client that may connect may read and write all keys, because Anna's protoc
 `security.curve` that is everybody who reaches the port. With it, that is the clients and executors with an
 access key.
 
-`ray_sched.kvs.exchange` explains the protocol. One thread serves all requests: it applies those that have
-arrived, commits them together, and only then answers. So a write that was answered is durable. Answers are
-never waited for: if a client takes no more, its answer is dropped and counted, and the client asks again.
+`ray_sched.kvs.exchange` explains the protocol. One thread serves all requests, in their order. It applies the
+writes that have arrived, commits them together, and only then answers them and the reads between them. So a
+write that was answered is durable. Answers are never waited for: if a client takes no more, its answer is
+dropped and counted, and the client asks again.
 """
 
 from __future__ import annotations
 
-import heapq
-import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 import zmq
 from google.protobuf.message import Message
 
-from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
@@ -31,6 +28,7 @@ from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.store_file import DiskFullError
 from ray_sched.kvs.transfers import Downloads, Uploads
 from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, NoTransferError, split
+from ray_sched.kvs.waiting_reads import WaitingReads
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
@@ -38,12 +36,11 @@ from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
 from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
+from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive
 
 logger = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
-Answer = tuple[str, Message]
 
 MAX_ANSWER_BYTES: Final = 1 << 28
 """How much the answers to one batch of requests may hold.
@@ -58,12 +55,8 @@ The same limit holds for the answers to clients that read parts.
 """
 SMALL_BYTES: Final = 1 << 12
 """Smaller values are never sent in parts."""
-MAX_WAIT_MS: Final = 10_000
-ROW_WAIT_MS: Final = 100
-"""The longest wait for the result of a job. The result may go to the job's row, without a write here."""
-MAX_WAITING: Final = 100_000
-"""How many requests may wait for a key to exist. Further ones are answered at once."""
-
+CLEAN_UP_S: Final = 0.5
+"""How often the server looks for keys and transfers that have expired."""
 
 COUNTED: Final = (
     "address_requests", "requests", "gets", "puts",
@@ -87,13 +80,10 @@ class KvsServer:
         self._keys = keys
         self._counts = dict.fromkeys(COUNTED, 0)
         self._warnings = RateLimitedWarnings(logger)
-        self._waiting: dict[str, dict[int, anna.KeyRequest]] = {}
-        """Requests for keys that do not exist yet, by key and number."""
-        self._waits: list[tuple[float, int, str]] = []
-        """A heap of (end, number, key). Entries of answered requests are skipped."""
-        self._written: list[str] = []
-        """The keys with waiting requests that the current batch has written."""
-        self._numbers = itertools.count()
+        self._waiting = WaitingReads(self._exists)
+        self._clean_up_at = 0.0
+        self._own_addresses = [tcp(ip, KVS_STORAGE)]
+        self._clients: Channels
         self._wake: Waker
         self._stopping = False
         self._thread: threading.Thread | None = None
@@ -164,127 +154,125 @@ class KvsServer:
         storage: zmq.Socket[bytes],
     ) -> None:
         # Clients choose these addresses. Looking up a host name would delay everybody's answers.
-        clients = Channels(context, connections, host_names=False, keys=self._keys)
+        self._clients = Channels(context, connections, host_names=False, keys=self._keys)
         readiness = Readiness([*routing, storage], self._wake)
         try:
             while not self._stopping:
-                left_s = max(0.0, self._waits[0][0] - time.monotonic()) if self._waits else None
-                ready, _ = readiness.wait(0.0 if self._clean_up() else left_s)
-                self._changes.renew()
-                for socket in routing:
-                    if socket in ready:
-                        self._answer(clients, self._name_servers, receive_batch(socket))
-                requests = receive_batch(storage, BATCH, BATCH_BYTES) if storage in ready else []
-                # also without requests: deferred ones may be due
-                self._answer(clients, self._apply, requests)
-                for socket in filter(has_message, ready):
-                    readiness.check(socket)
+                try:
+                    self._turn(readiness, storage)
+                except Exception:  # a bug costs one batch, not the service
+                    self._counts["failed_batches"] += 1
+                    logger.exception("The key-value server on %s gave up a batch of requests.", self.ip)
+                    readiness.check_all()
         finally:
             readiness.close()
             self._changes.close()
-            clients.close()
+            self._clients.close()
             self._authenticator.close()
             context.destroy(0)
 
-    def _answer(
-        self, clients: Channels, handle: Callable[[list[bytes]], list[Answer]], messages: list[bytes]
-    ) -> None:
-        try:
-            for address, answer in handle(messages):
-                self._send(clients, address, answer.SerializeToString())
-        except Exception:  # a bug costs one batch, not the service
-            self._counts["failed_batches"] += 1
-            logger.exception("The key-value server on %s gave up a batch of requests.", self.ip)
+    def _turn(self, readiness: Readiness, storage: zmq.Socket[bytes]) -> None:
+        """Wait for requests or for the next due time, and do what there is to do."""
+        due = min(self._waiting.next_end(), self._clean_up_at)
+        ready, _ = readiness.wait(max(0.0, due - time.monotonic()))
+        self._changes.renew()
+        now = time.monotonic()
+        self._room_bytes, self._small_room_bytes = MAX_ANSWER_BYTES, BATCH_BYTES
+        for socket in ready:
+            messages = _receive(socket, readiness)
+            if socket is storage:
+                self._apply(messages, now)
+            else:
+                self._name_servers(messages)
+        if now >= due:
+            self._answer_reads(self._waiting.take_ended(now))
+            if now >= self._clean_up_at:
+                self._clean_up(now)
 
-    def _name_servers(self, messages: list[bytes]) -> list[Answer]:
+    def _name_servers(self, messages: list[bytes]) -> None:
         """Answer requests to the routing tier: this server holds all keys."""
-        answers: list[Answer] = []
-        servers = [tcp(self.ip, KVS_STORAGE)]
         for message in messages:
             request = self._parse(anna.KeyAddressRequest, message)
             if request is not None:
                 self._counts["address_requests"] += 1
-                addresses = [anna.KeyAddressResponse.KeyAddress(key=key, ips=servers) for key in request.keys]
                 response = anna.KeyAddressResponse(
-                    addresses=addresses,
-                    response_id=request.request_id,
-                    all_keys=True,
-                    part_bytes=PART_BYTES,
+                    response_id=request.request_id, all_keys=True, part_bytes=PART_BYTES
                 )
-                answers.append((request.response_address, response))
-        return answers
+                for key in request.keys:
+                    response.addresses.add(key=key, ips=self._own_addresses)
+                self._send(request.response_address, response)
 
-    def _apply(self, messages: list[bytes]) -> list[Answer]:
-        """Carry out the requests and commit them together."""
-        self._room_bytes, self._small_room_bytes = MAX_ANSWER_BYTES, BATCH_BYTES
-        requests = []
+    def _apply(self, messages: list[bytes], now: float) -> None:
+        """Carry out requests to the storage server. The reads before the first write need no commit."""
+        requests: list[anna.KeyRequest] = []
         for message in messages:
             request = self._parse(anna.KeyRequest, message)
-            if request is not None:
-                self._counts["requests"] += 1
-                self._counts["gets" if request.type == anna.GET else "puts"] += len(request.tuples)
-                if not self._defer(request):
-                    requests.append(request)
-        answers = self._commit(requests)
-        return answers + [
-            (request.response_address, self._response(request)) for request in self._take_deferred()
-        ]
+            if request is None:
+                continue
+            if request.type not in (anna.GET, anna.PUT):
+                self._drop(f"there is no request type {request.type}")
+                continue
+            self._counts["requests"] += 1
+            self._counts["gets" if request.type == anna.GET else "puts"] += len(request.tuples)
+            self._waiting.admit(request, now, requests)
+        for place, request in enumerate(requests):
+            if request.type == anna.PUT:
+                self._commit(requests[place:])
+                return
+            self._send(request.response_address, self._response(request))
 
-    def _commit(self, requests: list[anna.KeyRequest]) -> list[Answer]:
+    def _commit(self, requests: list[anna.KeyRequest]) -> None:
+        """Carry out requests in one batch. Then answer them, and the reads that wait for their keys."""
         try:
             with self._store.batch():
-                return [(request.response_address, self._response(request)) for request in requests]
+                responses = [self._response(request) for request in requests]
         except KvsError as error:
-            if len(requests) > 1:  # so that a write that fails does not harm others
-                return [answer for request in requests for answer in self._commit([request])]
-            self._counts["failed_batches"] += 1
-            self._warnings.add("A write was not committed", error)
-            (request,) = requests
-            response = anna.KeyResponse(type=request.type, response_id=request.request_id)
-            is_full = isinstance(error, DiskFullError)
-            for pair in request.tuples:  # clients try again after a TIMEOUT
-                response.tuples.add(key=pair.key, error=anna.DISK_FULL if is_full else anna.TIMEOUT)
-                self._uploads.drop(pair.transfer)
-            return [(request.response_address, response)]
+            if len(requests) == 1:
+                self._refuse(requests[0], error)
+            else:
+                for request in requests:  # so that a write that fails does not harm others
+                    self._commit([request])
+        else:
+            for request, response in zip(requests, responses, strict=True):
+                self._send(request.response_address, response)
+            for request in requests:
+                for pair in request.tuples:
+                    self._answer_reads(self._waiting.take_for(pair.key))
+        if self._store.has_garbage:
+            self._clean_up_at = 0.0
 
-    def _clean_up(self) -> bool:
-        """Remove what has expired, and parts of values that are gone. Returns whether more parts are left."""
+    def _refuse(self, request: anna.KeyRequest, error: KvsError) -> None:
+        self._counts["failed_batches"] += 1
+        self._warnings.add("A write was not committed", error)
+        response = anna.KeyResponse(type=request.type, response_id=request.request_id)
+        is_full = isinstance(error, DiskFullError)
+        for pair in request.tuples:  # clients try again after a TIMEOUT
+            response.tuples.add(key=pair.key, error=anna.DISK_FULL if is_full else anna.TIMEOUT)
+            self._uploads.drop(pair.transfer)
+        self._send(request.response_address, response)
+
+    def _answer_reads(self, requests: list[anna.KeyRequest]) -> None:
+        for request in requests:
+            self._send(request.response_address, self._response(request))
+
+    def _clean_up(self, now: float) -> None:
+        """Remove what has expired, and some parts of values that are gone."""
+        self._clean_up_at = now + CLEAN_UP_S
+        self._waiting.forget_idle(now)
         self._uploads.drop_idle()
         self._downloads.drop_idle()
         try:
             self._store.expire()
-            return self._store.sweep()
+            if self._store.sweep():
+                self._clean_up_at = now
         except KvsError as error:
             self._warnings.add("The key-value store could not clean up", error)
-            return False
 
-    def _defer(self, request: anna.KeyRequest) -> bool:
-        """If the client wants to wait until its key exists, keep the request and return True."""
-        if not request.wait_ms or request.type != anna.GET or len(request.tuples) != 1:
-            return False
-        key = request.tuples[0].key
-        if self._store.get(key) is not None or len(self._waits) >= MAX_WAITING:
-            return False
-        number = next(self._numbers)
-        self._waiting.setdefault(key, {})[number] = request
-        longest_ms = ROW_WAIT_MS if key.startswith(ONCE) else MAX_WAIT_MS
-        end = time.monotonic() + min(request.wait_ms, longest_ms) / 1000
-        heapq.heappush(self._waits, (end, number, key))
-        return True
-
-    def _take_deferred(self) -> Iterator[anna.KeyRequest]:
-        """Take the requests whose key was written in this batch, and those that have waited long enough."""
-        for key in self._written:
-            yield from self._waiting.pop(key, {}).values()
-        self._written.clear()
-        now = time.monotonic()
-        while self._waits and self._waits[0][0] <= now:
-            _, number, key = heapq.heappop(self._waits)
-            waiting = self._waiting.get(key, {})
-            if number in waiting:
-                yield waiting.pop(number)
-                if not waiting:
-                    del self._waiting[key]
+    def _exists(self, key: str) -> bool:
+        try:
+            return key in self._store
+        except KvsError:  # the request does not wait, and its answer has the error
+            return True
 
     def _response(self, request: anna.KeyRequest) -> anna.KeyResponse:
         response = anna.KeyResponse(type=request.type, response_id=request.request_id)
@@ -299,8 +287,13 @@ class KvsServer:
                     self._get(answer, pair.known, request.reads_parts)
             except NoTransferError:
                 answer.error = anna.NO_TRANSFER
-            # There is only one server. A client that knows several has outdated addresses.
-            answer.invalidate = pair.address_cache_size > 1
+            except KvsError as error:
+                if request.type == anna.PUT:
+                    raise  # the batch is undone
+                self._warnings.add("The key-value store could not read", error)
+                answer.error = anna.TIMEOUT
+            if pair.address_cache_size > 1:  # there is only one server, so these addresses are outdated
+                answer.invalidate = True
         return response
 
     def _get(self, answer: anna.KeyTuple, known: int, reads_parts: bool) -> None:
@@ -362,28 +355,21 @@ class KvsServer:
 
     def _store_lattice(self, pair: anna.KeyTuple, lattice: Lattice) -> None:
         self._store.put(pair.key, lattice, ttl_s=pair.ttl_s, replaces=pair.replaces)
-        if pair.key in self._waiting:
-            self._written.append(pair.key)
-            self._store.on_failure(partial(self._written.remove, pair.key))
 
     def _parse(self, kind: type[M], message: bytes) -> M | None:
         try:
-            request = parse(kind, message)
+            return parse(kind, message)
         except BadMessageError as error:
             self._drop(str(error))
             return None
-        if isinstance(request, anna.KeyRequest) and request.type not in (anna.GET, anna.PUT):
-            self._drop(f"there is no request type {request.type}")
-            return None
-        return request
 
     def _drop(self, reason: str) -> None:
         self._counts["bad_messages"] += 1
         self._warnings.add("The key-value server dropped a bad message", reason)
 
-    def _send(self, clients: Channels, address: str, answer: bytes) -> None:
+    def _send(self, address: str, answer: Message) -> None:
         try:
-            sent = clients.send(address, answer)
+            sent = self._clients.send(address, answer.SerializeToString())
         except BadMessageError as error:
             self._counts["bad_addresses"] += 1
             self._warnings.add("The key-value server cannot answer", error)
@@ -391,3 +377,16 @@ class KvsServer:
         if not sent:
             self._counts["dropped_answers"] += 1
             self._warnings.add("The key-value server dropped an answer", f"{address} takes no more")
+
+
+def _receive(socket: zmq.Socket[bytes], readiness: Readiness) -> list[bytes]:
+    """Return a batch of requests. If more are waiting, the next turn gets them."""
+    messages: list[bytes] = []
+    size = 0
+    while has_message(socket):
+        if len(messages) == BATCH or size >= BATCH_BYTES:
+            readiness.check(socket)
+            break
+        messages.append(receive(socket)[-1])
+        size += len(messages[-1])
+    return messages

@@ -164,13 +164,21 @@ class SharedConnection(sqlite3.Connection):
     @contextmanager
     def transaction(self) -> Iterator[None]:
         """Commit the writes of the block, or none if it raises. Raises sqlite3.Error."""
-        with self.turn():
+        # Every write comes here, so this does not nest further context managers: each takes microseconds.
+        self._locks.take(_WRITER)
+        try:
             modified = self._modified_ns()
-            with self._stamped():
-                yield
+            self.execute("BEGIN IMMEDIATE")
+            yield
+            self._stamp_and_commit()
             if self._modified_ns() != modified:  # SQLite has made a checkpoint
                 with suppress(sqlite3.Error):  # the block is committed
                     self._checkpoint()
+        finally:
+            try:
+                self.rollback()
+            finally:
+                self._locks.release(_WRITER)
 
     def checkpoint(self) -> None:
         """Move the log into the file, so that the next write starts the log again."""
@@ -181,21 +189,18 @@ class SharedConnection(sqlite3.Connection):
         [(is_busy, logged, moved)] = self.execute("PRAGMA wal_checkpoint").fetchall()
         if not is_busy and moved == logged:
             [(version,)] = self.execute("PRAGMA user_version").fetchall()
-            with self._stamped():
+            try:
+                self.execute("BEGIN IMMEDIATE")
                 self.execute(_NEW_GENERATION)
                 # This puts the first page into the log: another file may have its stamp on another page.
                 self.execute(f"PRAGMA user_version={version}")
+                self._stamp_and_commit()
+            finally:
+                self.rollback()
 
-    @contextmanager
-    def _stamped(self) -> Iterator[None]:
-        self.execute("BEGIN IMMEDIATE")
-        try:
-            yield
-            self.execute(_STAMP)
-            self.execute("COMMIT")
-        finally:
-            if self.in_transaction:
-                self.execute("ROLLBACK")
+    def _stamp_and_commit(self) -> None:
+        self.execute(_STAMP)
+        self.execute("COMMIT")
 
     def _modified_ns(self) -> int:
         try:

@@ -149,6 +149,9 @@ class Store:
     def __len__(self) -> int:
         return len(self._values)
 
+    def __contains__(self, key: str) -> bool:
+        return key in self._values or (key.startswith(ONCE) and self.get(key) is not None)
+
     def keys(self) -> list[str]:
         return list(self._values)
 
@@ -256,6 +259,11 @@ class Store:
         self._limit(key)
         self.on_change(key)
 
+    @property
+    def has_garbage(self) -> bool:
+        """True if writes have left work for `expire` or `sweep`."""
+        return bool(self._unused or self._results.excess() or self._functions.excess())
+
     def expire(self) -> None:
         """Remove expired keys, and the oldest results and large functions if they take too much room."""
         now, shares = self._clock(), (self._results, self._functions)
@@ -354,7 +362,7 @@ class Store:
         self._undo.append(undo)
 
     def _commit(self, batch: Batch) -> None:
-        if not self.path or batch == Batch():
+        if not self.path or batch.is_empty:
             return
         if self._file is None:
             raise KvsError(f"the store in {self.path} is closed")
@@ -377,7 +385,7 @@ class Store:
         """Set or remove an entry. This is undone if the batch fails."""
         before = table.get(key)
         _put(table, key, value)
-        self.on_failure(lambda: _put(table, key, before))
+        self._undo.append(partial(_put, table, key, before))
 
     def _set_expiry(self, key: str, expiry: float | None) -> None:
         assert self._batch is not None

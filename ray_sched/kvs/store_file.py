@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -72,7 +72,7 @@ class DiskFullError(KvsError):
     """The disk has no room for the write."""
 
 
-@dataclass
+@dataclass(slots=True)
 class Batch:
     """The changes that a batch of writes makes to the file."""
 
@@ -85,6 +85,10 @@ class Batch:
     """New rows of `large`."""
     swept: list[tuple[int, int]] = field(default_factory=list)
     """Ranges of rows of `large` that are deleted."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.rows or self.removed or self.expiries or self.large or self.swept)
 
     @property
     def only_removes(self) -> bool:
@@ -313,23 +317,26 @@ class StoreFile:
                     size += len(payload)
         if rows or batch.large:
             self._check_room(size)
-        statements: tuple[tuple[str, Collection[Sequence[object]]], ...] = (
-            ("DELETE FROM parts WHERE key = ?", [(key,) for key in batch.removed]),
-            ("DELETE FROM parts WHERE key = ? AND part = ?", gone),
-            ("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?)", rows),
-            ("INSERT OR REPLACE INTO large VALUES (?, ?)", batch.large.items()),
-            ("DELETE FROM large WHERE id >= ? AND id < ?", batch.swept),
-            ("DELETE FROM expiries WHERE key = ?", [(key,) for key in batch.expiries]),
-            (
-                "INSERT INTO expiries VALUES (?, ?)",
-                [(key, unix_s) for key, unix_s in batch.expiries.items() if unix_s is not None],
-            ),
-        )
+        write = self._connection.executemany
         try:
             with self._connection.transaction():
-                for statement, values in statements:
-                    if values:
-                        self._connection.executemany(statement, values)
+                if batch.removed:
+                    write("DELETE FROM parts WHERE key = ?", [(key,) for key in batch.removed])
+                if gone:
+                    write("DELETE FROM parts WHERE key = ? AND part = ?", gone)
+                if rows:
+                    write("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?)", rows)
+                if batch.large:
+                    write("INSERT OR REPLACE INTO large VALUES (?, ?)", batch.large.items())
+                if batch.swept:
+                    write("DELETE FROM large WHERE id >= ? AND id < ?", batch.swept)
+                for key, unix_s in batch.expiries.items():
+                    if unix_s is None:
+                        self._connection.execute("DELETE FROM expiries WHERE key = ?", (key,))
+                    else:
+                        self._connection.execute(
+                            "INSERT OR REPLACE INTO expiries VALUES (?, ?)", (key, unix_s)
+                        )
         except sqlite3.Error as error:
             if "disk is full" in str(error):
                 raise DiskFullError(f"the disk of {self.path} is full") from error

@@ -57,7 +57,7 @@ class StoredValue(ABC):
             self.bytes -= change.added_bytes
             change.undo()
 
-        return change._replace(undo=undo)
+        return RowChange(change.rows, change.added_bytes, undo)
 
     @abstractmethod
     def _merge(self, written: Lattice, replaces: bool) -> RowChange | None: ...

@@ -97,7 +97,7 @@ def test_a_read_can_wait_until_the_key_exists(client: KvsClient) -> None:
 def test_a_read_that_waits_finds_the_result_in_the_row_of_a_job(
     ip: str, stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ray_sched.kvs.server.MAX_WAIT_MS", 3_600_000)
+    monkeypatch.setattr("ray_sched.kvs.waiting_reads.MAX_WAIT_MS", 3_600_000)
     path = str(tmp_path / "store.db")
     serve(ip, stack, stack.enter_context(closing(Store(path))))
     client = stack.enter_context(KvsClient(ip, ip, timeout_s=3600))

@@ -151,7 +151,7 @@ def test_an_upload_that_does_not_go_on_is_discarded(
     ending = anna.KeyTuple(key="k", transfer="t", parts=1, lattice_type=anna.LWW)
     assert original.request(anna.PUT, part).tuples[0].error == anna.NO_ERROR
     monkeypatch.setattr(transfers, "IDLE_S", 0.0)
-    original.get("other")  # after this answer, the server looks for idle transfers
+    eventually(lambda: not server._uploads._uploads, "the server has discarded the upload")
     assert original.request(anna.PUT, ending).tuples[0].error == anna.NO_TRANSFER
     monkeypatch.undo()
     for _ in range(2):  # the client repeats the last request if the answer is lost
