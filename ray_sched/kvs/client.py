@@ -176,8 +176,8 @@ class KvsClient:
         return self._wait(self._submit(self._read_deleted(Operation.get(keys))))
 
     def existing(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys that exist. Large values are not transferred."""
-        return self._wait(self._submit(self._find(Operation.get(keys))))
+        """Return the keys that exist. Our store neither reads nor sends their values."""
+        return self._wait(self._submit(self._find(Operation.find(keys))))
 
     def put(self, key: str, lattice: Lattice) -> None:
         """Merge a lattice into the key's value."""

@@ -81,7 +81,7 @@ class Operation:
     results: Results = field(default_factory=dict)
     """The answers so far. None means that the key does not exist, was written, or is in `offers`."""
     offers: dict[str, anna.KeyTuple] = field(default_factory=dict)
-    """Answers to a GET that belong to a transfer: values that can be read in parts, or such a part."""
+    """Answers to a GET without a whole value: it can be read in parts, this is a part, or it was left out."""
     errors: list[RaySchedError] = field(default_factory=list)
     number: int = 0
     tries: int = 0
@@ -104,6 +104,11 @@ class Operation:
     def get(cls, keys: Iterable[str], wait_ms: int = 0, known: Mapping[str, int] | None = None) -> Operation:
         known = known or {}
         return cls(anna.GET, {key: anna.KeyTuple(key=key, known=known.get(key, 0)) for key in keys}, wait_ms)
+
+    @classmethod
+    def find(cls, keys: Iterable[str]) -> Operation:
+        """Ask whether keys exist. Anna and earlier versions of our store answer as they do to `get`."""
+        return cls(anna.GET, {key: anna.KeyTuple(key=key, without_value=True) for key in keys})
 
     @classmethod
     def put(cls, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False) -> Operation:
@@ -351,7 +356,7 @@ class Exchange:
         del operation.pending[key]
         operation.results[key] = None
         if error == anna.NO_ERROR:
-            if operation.type == anna.GET and (result.transfer or sent.transfer):
+            if operation.type == anna.GET and (result.transfer or sent.transfer or result.without_value):
                 operation.offers[key] = result
             elif operation.type == anna.GET:
                 try:

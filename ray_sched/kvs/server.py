@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 import zmq
@@ -47,6 +47,8 @@ MAX_ANSWER_BYTES: Final = 1 << 28
 
 Further keys are answered with TIMEOUT, so that clients ask again.
 """
+MAX_WHOLE_BYTES: Final = 2**31 - 2**21
+"""Protobuf cannot put a larger value into one answer."""
 BATCH: Final = 32
 BATCH_BYTES: Final = 1 << 20
 """The most bytes in a batch of requests, so that no client waits long. A single request may be larger.
@@ -76,7 +78,6 @@ class KvsServer:
         self._open = store if callable(store) else lambda: store
         self._room_bytes = self._small_room_bytes = 0
         """What is left of `MAX_ANSWER_BYTES` and `BATCH_BYTES` for the answers to a batch."""
-        self._downloads = Downloads()
         self._keys = keys
         self._counts = dict.fromkeys(COUNTED, 0)
         self._warnings = RateLimitedWarnings(logger)
@@ -104,6 +105,7 @@ class KvsServer:
             storage = self._bound(context, KVS_STORAGE)
             self._store = self._open()
             self._uploads = Uploads(self._store)
+            self._downloads = Downloads(self._store.large)
             self._changes = ChangeCounters(self.ip, is_store=True)
             self._store.on_change = self._changes.add
         except BaseException:
@@ -284,7 +286,7 @@ class KvsServer:
                 elif pair.transfer:
                     answer.payload = self._downloads.part(pair.transfer, pair.part)
                 else:
-                    self._get(answer, pair.known, request.reads_parts)
+                    self._get(pair, answer, request.reads_parts)
             except NoTransferError:
                 answer.error = anna.NO_TRANSFER
             except KvsError as error:
@@ -296,39 +298,49 @@ class KvsServer:
                 answer.invalidate = True
         return response
 
-    def _get(self, answer: anna.KeyTuple, known: int, reads_parts: bool) -> None:
-        lattice = self._store.get(answer.key)
+    def _get(self, pair: anna.KeyTuple, answer: anna.KeyTuple, reads_parts: bool) -> None:
+        lattice = self._store.get(pair.key)
         if lattice is None:
             answer.error = anna.KEY_DNE
             return
-        if known and isinstance(lattice, LWW) and lattice.timestamp == known:
-            lattice = LWW(known, b"")
+        if pair.known and isinstance(lattice, LWW) and lattice.timestamp == pair.known:
+            lattice = LWW(pair.known, b"")
         answer.lattice_type = lattice.type
-        if reads_parts and isinstance(lattice, LargeLWW):
-            self._offer(answer, lattice.parts, LWW(lattice.timestamp, b""))
+        if pair.without_value and not (isinstance(lattice, LWW) and not lattice.size):
+            answer.without_value = True
             return
-        payload = lattice.serialize()
-        if reads_parts and len(payload) > max(self._small_room_bytes, SMALL_BYTES):
-            if isinstance(lattice, LWW):
-                self._offer(answer, [lattice.value], LWW(lattice.timestamp, b""))
-            else:
-                self._offer(answer, split(payload), own_bytes=len(payload))
-        elif len(payload) > self._room_bytes < MAX_ANSWER_BYTES:
+        if isinstance(lattice, LargeLWW):  # it is read from the file only if it is sent
+            payload, size = b"", lattice.size
+        else:
+            payload = lattice.serialize()
+            size = len(payload)
+        if reads_parts and self._goes_in_parts(lattice, size):
+            self._offer(answer, lattice, payload)
+        elif size > self._room_bytes < MAX_ANSWER_BYTES or size > MAX_WHOLE_BYTES:
             # A small request may name a large key many times.
             answer.lattice_type = anna.NONE
             answer.error = anna.TIMEOUT
         else:
-            self._room_bytes -= len(payload)
-            self._small_room_bytes -= len(payload)
-            answer.payload = payload
+            self._room_bytes -= size
+            self._small_room_bytes -= size
+            answer.payload = payload or lattice.serialize()
 
-    def _offer(
-        self, answer: anna.KeyTuple, parts: Sequence[bytes], rest: Lattice | None = None, own_bytes: int = 0
-    ) -> None:
-        """Let the client read a value in parts."""
-        answer.transfer = self._downloads.add(parts, own_bytes)
-        answer.parts = len(parts)
-        answer.payload = b"" if rest is None else rest.serialize()
+    def _goes_in_parts(self, lattice: Lattice, size: int) -> bool:
+        if size <= SMALL_BYTES:
+            return False
+        return size > self._small_room_bytes or (isinstance(lattice, LargeLWW) and size > PART_BYTES)
+
+    def _offer(self, answer: anna.KeyTuple, lattice: Lattice, payload: bytes) -> None:
+        """Let the client read a value in parts. An LWW lattice needs no `payload`."""
+        if isinstance(lattice, LargeLWW):
+            answer.transfer, answer.parts = self._downloads.add_stored(lattice.stored), lattice.stored.parts
+        elif isinstance(lattice, LWW):
+            answer.transfer, answer.parts = self._downloads.add([lattice.value]), 1
+        else:
+            parts = split(payload)
+            answer.transfer, answer.parts = self._downloads.add(parts, len(payload)), len(parts)
+        if isinstance(lattice, LWW):
+            answer.payload = LWW(lattice.timestamp, b"").serialize()
 
     def _put(self, pair: anna.KeyTuple, answer: anna.KeyTuple) -> None:
         answer.lattice_type = pair.lattice_type
@@ -340,7 +352,9 @@ class KvsServer:
             elif not pair.parts:
                 self._uploads.add(pair.transfer, pair.key, pair.part, pair.payload)
             elif not self._uploads.is_finished(pair.transfer):
-                lattice = self._uploads.finish(pair.transfer, pair.parts, pair.lattice_type, pair.payload)
+                lattice = self._uploads.finish(
+                    pair.transfer, pair.key, pair.parts, pair.lattice_type, pair.payload
+                )
                 self._store_lattice(pair, lattice)
                 self._uploads.remember(pair.transfer)
         except LatticeMismatchError:

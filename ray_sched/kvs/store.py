@@ -1,30 +1,31 @@
 """The embedded store: values by key, in memory and, if wanted, in one SQLite file.
 
-All reads are served from memory. The file is read once, when the store is opened, and gets what each batch of
-writes has changed. A batch costs one commit, however many writes it has.
+The file is read once, when the store is opened, and gets what each batch of writes has changed. A batch costs
+one commit, however many writes it has.
 
-Only the small results of jobs are not in memory: the Ingress keeps them in their rows in the same file.
+Reads are served from memory, with two exceptions. Large last-writer-wins values are only in the file
+(`large_values.py`). And the Ingress keeps the small results of jobs in their rows in the same file.
 """
 
 from __future__ import annotations
 
 import heapq
-import itertools
 import logging
 import os
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, TypeGuard, TypeVar
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.core.calls.destination import GIVEN, ONCE, RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
-from ray_sched.kvs.store_file import MAX_PARTS, Batch, DiskFullError, StoreFile
+from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
 from ray_sched.kvs.timestamps import steady_time
-from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, split
+from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW
 from ray_sched.kvs.value_rows import RowChange, Single, StoredValue, empty_value
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import is_too_long
@@ -42,8 +43,6 @@ MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
 MAX_WITH_GIVEN: Final = 1 / 2
 """A large argument is refused if it would fill the store beyond this share. It can travel in a message."""
-SWEPT_PARTS: Final = 16
-"""How many parts of large values `sweep` deletes at once."""
 MIN_RECHECK_S: Final = 10.0
 MAX_RECHECK_S: Final = 3600.0
 """The limits of the pause before an expired key that a job needs is checked again.
@@ -84,6 +83,9 @@ class Store:
     even by SIGKILL. A power cut or a crash of the system can cost the latest commits, but not the file's
     integrity (SQLite's WAL mode with `synchronous=NORMAL`); with `scratch` it can cost everything, because
     nothing waits for the disk.
+
+    `max_bytes` limits the memory. With `scratch`, large values count as well: a temporary folder is often in
+    memory, and the journals need room there.
     """
 
     def __init__(
@@ -97,7 +99,7 @@ class Store:
     ) -> None:
         self.path = os.path.abspath(os.path.expanduser(path)) if path else ""
         self.bytes = 0
-        """About how much memory all keys and values take."""
+        """How much all keys and values count against `max_bytes`."""
         self._max_bytes = max_bytes
         self._clock = clock or steady_time()
         self.on_change: Callable[[str], None] = lambda key: None
@@ -109,16 +111,15 @@ class Store:
         """A heap of (next check, key, expiry). Outdated entries are skipped."""
         self._results = _Share(max_bytes * MAX_RESULTS)
         self._functions = _Share(max_bytes * MAX_FUNCTIONS)
-        self._numbers = itertools.count(1)
-        """The numbers for new large values."""
-        self._unused: deque[tuple[int, int]] = deque()
-        """Large values that no key has any more, each with the number of its parts."""
-        self._discarded: list[tuple[int, int]] = []
-        """Large values that the current batch has replaced."""
+        self._discarded: list[int] = []
+        """The large values that are unused once the current batch is committed."""
+        self._unmoved: list[str] = []
+        """The keys whose large values an earlier version has written into their rows. `sweep` moves them."""
         self._batch: Batch | None = None
         self._undo: list[Callable[[], object]] = []
         """How to undo the writes of the batch in memory."""
         self._file = StoreFile(self.path, lock_timeout_s, scratch=scratch) if self.path else None
+        self.large = LargeValues(self._file, counts_bytes=scratch or not self.path)
         if self._file is not None:
             try:
                 self._load(self._file)
@@ -127,16 +128,22 @@ class Store:
                 raise
 
     def _load(self, file: StoreFile) -> None:
-        highest = 0
-        for key, row, lattice in file.rows():
+        unused = self.large.load()
+        for key, row, lattice, number in file.rows():
             value = self._values.get(key)
             if value is None:
                 value = self._values[key] = empty_value(type(lattice))
-            value.load(row, lattice)
-            if isinstance(lattice, LargeLWW):
-                highest = max(highest, lattice.number)
-        self._unused.extend(file.unused)
-        self._numbers = itertools.count(max([highest, *(number for number, _ in file.unused)]) + 1)
+            if number is None or not isinstance(lattice, LWW):
+                value.load(row, lattice)
+            elif number in unused:
+                value.load(row, LargeLWW(lattice.timestamp, unused.pop(number)))
+            else:
+                logger.warning("%s is damaged: it lacks the bytes of the key %r.", self.path, key[:100])
+                value.load(row, lattice)
+            if _needs_parts(lattice):
+                self._unmoved.append(key)
+        for number in unused:
+            self.large.discard(number)
         self._expiries = file.expiries()
         self._next_expiries = sorted((at, key, at) for key, at in self._expiries.items())
         self.bytes = sum(_key_bytes(key) + value.bytes for key, value in self._values.items())
@@ -156,6 +163,7 @@ class Store:
         return list(self._values)
 
     def get(self, key: str) -> Lattice | None:
+        """Return a key's value. A `LargeLWW` can be read until its key changes, or while it is held."""
         if key.startswith(ONCE) and self._file is not None:
             # The row comes first: the store may have the outcome of an earlier attempt.
             in_row = self._file.result_of_job(key.removeprefix(ONCE), self._clock())
@@ -181,7 +189,7 @@ class Store:
         earlier = self._value_to_merge(key, lattice, replaces)
         value = empty_value(type(lattice)) if earlier is None else earlier
         before = value.lattice if isinstance(value, Single) else None
-        if isinstance(lattice, LWW) and not isinstance(lattice, LargeLWW) and lattice.size > PART_BYTES:
+        if _needs_parts(lattice):
             lattice = self._in_parts(lattice)
         change = value.merge(lattice, replaces=replaces)
         if change is not None:
@@ -262,7 +270,7 @@ class Store:
     @property
     def has_garbage(self) -> bool:
         """True if writes have left work for `expire` or `sweep`."""
-        return bool(self._unused or self._results.excess() or self._functions.excess())
+        return bool(self.large.has_unused or self._results.excess() or self._functions.excess())
 
     def expire(self) -> None:
         """Remove expired keys, and the oldest results and large functions if they take too much room."""
@@ -286,52 +294,46 @@ class Store:
 
     # --- large values ---
 
-    def check_room(self, key: str, size: int) -> None:
-        """Raise StoreFullError if a large value of this key has no room."""
+    def check_room(self, key: str, added_bytes: int) -> None:
+        """Raise StoreFullError if there is no room for a new value of this key that counts this much."""
         value = self._values.get(key)
-        if self.bytes + size - (0 if value is None else value.bytes) > self._max_bytes_for(key):
+        if self.bytes + added_bytes - (0 if value is None else value.bytes) > self._max_bytes_for(key):
             raise self._full()
 
     def _max_bytes_for(self, key: str) -> float:
         return self._max_bytes * (MAX_WITH_GIVEN if key.startswith(GIVEN) else 1)
 
-    def new_number(self) -> int:
-        """Return a number for a large value."""
-        return next(self._numbers)
-
-    def write_part(self, number: int, part: int, content: bytes) -> None:
-        """Write a part of a large value, in a batch. It is kept until `discard`."""
-        assert self._batch is not None
-        self._batch.large[number * MAX_PARTS + part] = content
-
-    def discard(self, number: int, parts: int) -> None:
-        """Let `sweep` delete the parts of a large value."""
-        self._unused.append((number, parts))
-
     def sweep(self) -> bool:
-        """Delete some parts of values that no key has any more. Returns whether there are others."""
-        if self._unused:
-            number, parts = self._unused.popleft()
-            if self._file is not None:
-                end = number * MAX_PARTS + parts
-                swept = min(parts, SWEPT_PARTS)
-                self._file.commit(Batch(swept=[(end - swept, end)]))
-                if parts > swept:
-                    self._unused.appendleft((number, parts - swept))
-        return bool(self._unused)
+        """Delete some unused parts, or move a value out of its row. Returns whether work is left."""
+        if self.large.has_unused:
+            self.large.sweep()
+        elif self._unmoved:
+            self._move(self._unmoved[-1])
+            self._unmoved.pop()
+        return self.large.has_unused or bool(self._unmoved)
+
+    def _move(self, key: str) -> None:
+        value = self._values.get(key)
+        if isinstance(value, Single) and _needs_parts(value.lattice):
+            with self.batch():
+                large = self._in_parts(value.lattice)
+                self._apply(key, value, value.move(large), large, is_new=False)
 
     def _in_parts(self, lattice: LWW) -> LargeLWW:
-        large = LargeLWW(lattice.timestamp, split(lattice.value), self.new_number())
-        for number, part in enumerate(large.parts):
-            self.write_part(large.number, number, part)
-        return large
+        stored = self.large.write(lattice.value)
+        self.on_failure(partial(self.large.discard, stored.number))
+        return LargeLWW(lattice.timestamp, stored)
+
+    def discard_on_commit(self, number: int) -> None:
+        """Discard a large value if the current batch is committed."""
+        self._discarded.append(number)
 
     def _discard_unless(self, current: Lattice | None, *others: Lattice | None) -> None:
         """Discard large values after the batch, except the current one."""
-        kept = current.number if isinstance(current, LargeLWW) else None
+        kept = current.stored.number if isinstance(current, LargeLWW) else None
         for other in others:
-            if isinstance(other, LargeLWW) and other.number != kept:
-                self._discarded.append((other.number, len(other.parts)))
+            if isinstance(other, LargeLWW) and other.stored.number != kept:
+                self.discard_on_commit(other.stored.number)
 
     # --- batches ---
 
@@ -343,7 +345,7 @@ class Store:
         """
         if self._batch is not None:
             raise KvsError("a batch of writes is open already")
-        self._batch = Batch()
+        self._batch = Batch(large=self.large.unwritten)
         try:
             yield
             self._commit(self._batch)
@@ -352,8 +354,10 @@ class Store:
                 undo()
             raise
         else:
-            self._unused.extend(self._discarded)
+            for number in self._discarded:
+                self.large.discard(number)
         finally:
+            self.large.end_batch()
             self._batch = None
             self._undo, self._discarded = [], []
 
@@ -369,10 +373,8 @@ class Store:
         try:
             self._file.commit(batch)
         except DiskFullError:
-            if not self._unused:
+            if not self.large.make_room():
                 raise
-            while self.sweep():
-                pass
             self._file.commit(batch)
 
     def close(self) -> None:
@@ -420,12 +422,17 @@ class Store:
         value = self._values.get(key)
         if value is None:
             return 0
-        if key.startswith(FUNCTIONS) and not (key in self._expiries and value.bytes > PART_BYTES):
+        if key.startswith(FUNCTIONS) and not (key in self._expiries and value.size > PART_BYTES):
             return 0
-        return _key_bytes(key) + value.bytes
+        return _key_bytes(key) + value.size
 
     def _full(self) -> StoreFullError:
         return StoreFullError(f"{self.bytes} bytes are stored, and the limit is {self._max_bytes}")
+
+
+def _needs_parts(lattice: Lattice | None) -> TypeGuard[LWW]:
+    """Return whether a value is in memory, but belongs into the table of large values."""
+    return type(lattice) is LWW and len(lattice.value) >= LARGE_BYTES
 
 
 def _put(table: dict[str, V], key: str, value: V | None) -> None:

@@ -26,7 +26,7 @@ from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, read_only
 from ray_sched.kvs.timestamps import timestamp_of
-from ray_sched.kvs.value_parts import LargeLWW
+from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW
 
 APPLICATION_ID: Final = 0x52534B56
 """Marks a SQLite file as ours ("RSKV")."""
@@ -52,8 +52,8 @@ FORMATS: Final = (
     ADD_GENERATIONS,
     CREATE_HISTORY,
 )
-TABLES: Final = ("parts", "large", "expiries", "stamps")
-MAX_PARTS: Final = 1 << 20
+CHECKED_TABLES: Final = ("parts", "expiries", "stamps")
+"""A check reads the whole table. So the store does not check `large` and the tables of jobs at its start."""
 PAGE_BYTES: Final = 4096
 CHECKPOINT_PAGES: Final = 500
 """When its log has this many pages, SQLite moves them to the file."""
@@ -81,10 +81,10 @@ class Batch:
     rows: dict[str, dict[int, Lattice | None]] = field(default_factory=dict)
     """The new rows by key; None for a deleted one."""
     expiries: dict[str, float | None] = field(default_factory=dict)
-    large: dict[int, bytes] = field(default_factory=dict)
-    """New rows of `large`."""
+    large: dict[int, dict[int, bytes]] = field(default_factory=dict)
+    """New parts of large values, by the numbers of value and part."""
     swept: list[tuple[int, int]] = field(default_factory=list)
-    """Ranges of rows of `large` that are deleted."""
+    """The parts that are deleted, each as the numbers of value and part."""
 
     @property
     def is_empty(self) -> bool:
@@ -220,8 +220,6 @@ class StoreFile:
         self.path = os.path.realpath(path)
         self._room_bytes = 0
         """How much may be written before the room on the disk is checked again."""
-        self.unused: list[tuple[int, int]] = []
-        """After reading the rows: large values that no key has, each with the number of its parts."""
         self._upgrading = ExitStack()
         self._connection = _connect(self.path, lock_timeout_s, "OFF" if scratch else "NORMAL")
         try:
@@ -231,26 +229,29 @@ class StoreFile:
                     self._upgrading.enter_context(self._connection.transaction())
                     _upgrade(self.path, self._connection)
                 else:
-                    for table in TABLES:  # the tables of jobs may be far larger
+                    for table in CHECKED_TABLES:
                         _quick_check(self._connection, table)
         except BaseException:
             self._disconnect()
             raise
 
-    def rows(self) -> Iterator[tuple[str, int, Lattice]]:
-        """Yield the key, the number and the lattice of each row."""
+    def rows(self) -> Iterator[tuple[str, int, Lattice, int | None]]:
+        """Yield the key, the number and the lattice of each row, and the number of its large value."""
         with _as_kvs_error(self.path):
-            large: dict[int, list[bytes]] = {}
-            for id, payload in self._connection.execute("SELECT id, payload FROM large ORDER BY id"):
-                large.setdefault(id // MAX_PARTS, []).append(payload)
-            for key, part, kind, payload, number in self._connection.execute(
+            for key, part, kind, payload, large in self._connection.execute(
                 "SELECT key, part, type, payload, large FROM parts ORDER BY key, part"
             ):
-                lattice = parse_lattice(kind, payload)
-                if number is not None and isinstance(lattice, LWW):
-                    lattice = LargeLWW(lattice.timestamp, large.pop(number, ()), number)
-                yield key, part, lattice
-            self.unused = [(number, len(parts)) for number, parts in large.items()]
+                yield key, part, parse_lattice(kind, payload), large
+
+    def large_sizes(self) -> dict[int, tuple[int, int]]:
+        """Return how many parts and bytes each large value has, by its number."""
+        sizes: dict[int, tuple[int, int]] = {}
+        with _as_kvs_error(self.path):
+            # SQLite knows a length without reading the bytes. With GROUP BY, it would read them.
+            for id, length in self._connection.execute("SELECT id, length(payload) FROM large ORDER BY id"):
+                number, part = divmod(id, MAX_PARTS)
+                sizes[number] = part + 1, sizes.get(number, (0, 0))[1] + length
+        return sizes
 
     def expiries(self) -> dict[str, float]:
         with _as_kvs_error(self.path):
@@ -266,20 +267,30 @@ class StoreFile:
             self._connection.checkpoint()
         self._keep_reserve()
 
+    def read_part(self, number: int, part: int) -> bytes | None:
+        """Return a part of a large value; None if the file does not have it."""
+        found = self._read("SELECT payload FROM large WHERE id = ?", _id_of(number, part))
+        return found[0][0] if found else None
+
+    def parts_of(self, number: int, most: int) -> list[int]:
+        """Return the numbers of up to `most` parts of a large value."""
+        sql = "SELECT id FROM large WHERE id >= ? AND id < ? LIMIT ?"
+        return [id % MAX_PARTS for (id,) in self._read(sql, _id_of(number, 0), _id_of(number + 1, 0), most)]
+
     def is_used(self, key: str) -> bool:
         """Return whether a job needs the key."""
-        return bool(self._read_jobs("SELECT 1 FROM uses WHERE key = ? LIMIT 1", key))
+        return bool(self._read("SELECT 1 FROM uses WHERE key = ? LIMIT 1", key))
 
     def result_of_job(self, id: str, unix_s: float) -> LWW | None:
         """Return the result in the row of a job, unless it has expired."""
         sql = "SELECT ended_at, answer FROM jobs WHERE id = ? AND +state = ? AND +expires_at > ?"
-        for ended_at, answer in self._read_jobs(sql, id, SUCCEEDED, unix_s):
+        for ended_at, answer in self._read(sql, id, SUCCEEDED, unix_s):
             if answer not in (b"", NOT_IN_STORE):
                 return LWW(timestamp_of(ended_at), answer)
         return None
 
-    def _read_jobs(self, sql: str, *parameters: object) -> list[Any]:
-        """Read a table of the Ingress, which may not have created it yet."""
+    def _read(self, sql: str, *parameters: object) -> list[Any]:
+        """Return the rows of a query. A table that the Ingress has not created yet has none."""
         try:
             return self._connection.execute(sql, parameters).fetchall()
         except sqlite3.Error as error:
@@ -306,7 +317,11 @@ class StoreFile:
     def _write(self, batch: Batch) -> None:
         rows = []
         gone = []
-        size = sum(map(len, batch.large.values()))
+        parts = []
+        size = 0
+        for number, contents in batch.large.items():
+            parts += [(_id_of(number, part), content) for part, content in contents.items()]
+            size += sum(map(len, contents.values()))
         for key, changed in batch.rows.items():
             for number, lattice in changed.items():
                 if lattice is None:
@@ -315,7 +330,7 @@ class StoreFile:
                     payload, large = _payload(lattice)
                     rows.append((key, number, lattice.type, payload, large))
                     size += len(payload)
-        if rows or batch.large:
+        if rows or parts:
             self._check_room(size)
         write = self._connection.executemany
         try:
@@ -326,10 +341,10 @@ class StoreFile:
                     write("DELETE FROM parts WHERE key = ? AND part = ?", gone)
                 if rows:
                     write("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?)", rows)
-                if batch.large:
-                    write("INSERT OR REPLACE INTO large VALUES (?, ?)", batch.large.items())
+                if parts:
+                    write("INSERT OR REPLACE INTO large VALUES (?, ?)", parts)
                 if batch.swept:
-                    write("DELETE FROM large WHERE id >= ? AND id < ?", batch.swept)
+                    write("DELETE FROM large WHERE id = ?", [(_id_of(*each),) for each in batch.swept])
                 for key, unix_s in batch.expiries.items():
                     if unix_s is None:
                         self._connection.execute("DELETE FROM expiries WHERE key = ?", (key,))
@@ -395,8 +410,12 @@ def _allocate(path: str, flags: int) -> None:
         os.close(file)
 
 
+def _id_of(number: int, part: int) -> int:
+    return number * MAX_PARTS + part
+
+
 def _payload(lattice: Lattice) -> tuple[bytes, int | None]:
     """Return a row's payload, and where the value is if it is large."""
     if isinstance(lattice, LargeLWW):
-        return LWW(lattice.timestamp, b"").serialize(), lattice.number
+        return LWW(lattice.timestamp, b"").serialize(), lattice.stored.number
     return lattice.serialize(), None

@@ -5,12 +5,16 @@ from __future__ import annotations
 import random
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
+from ray_sched.errors import BadMessageError
+from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.store import Store
-from ray_sched.kvs.value_parts import LargeLWW, NoTransferError, join
+from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW, NoTransferError, StoredParts, join
 from ray_sched.wire import anna_pb2 as anna
 
 IDLE_S: Final = 60.0
@@ -20,16 +24,21 @@ MAX_FINISHED: Final = 10_000
 """How many finished uploads are remembered, in case their answers were lost."""
 
 
+@dataclass(slots=True)
 class _Upload:
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.parts: dict[int, bytes] = {}
-        self.bytes = 0
-        self.used_at = 0.0
+    number: int
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The size of each part that has arrived."""
+    bytes: int = 0
+    used_at: float = 0.0
 
 
 class Uploads:
-    """The values that clients are sending, by the ids of their transfers. Use it in batches of the store."""
+    """The values that clients are sending, by the ids of their transfers.
+
+    Use it in batches of the store. Each part goes to the file at once. If a batch fails, its parts count as
+    not sent, and the uploads that it has finished are open again.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -38,33 +47,53 @@ class Uploads:
         self._finished: OrderedDict[str, None] = OrderedDict()
         self._bytes = 0
 
-    def add(self, id: str, key: str, number: int, part: bytes) -> None:
-        """Take a part. Raises StoreFullError."""
-        self._store.check_room(key, self._bytes + len(part))
-        upload = self._uploads.setdefault(id, _Upload(self._store.new_number()))
+    def add(self, id: str, key: str, part: int, content: bytes) -> None:
+        """Take a part. Raises StoreFullError, BadMessageError."""
+        if part >= MAX_PARTS:
+            raise BadMessageError(f"a value may have {MAX_PARTS} parts at most")
+        large = self._store.large
+        self._store.check_room(key, large.counted(self._bytes + len(content)))
+        upload = self._uploads.get(id) or _Upload(large.new_number())
+        self._store.on_failure(partial(self._set_size, id, part, upload.sizes.get(part)))
+        self._uploads[id] = upload
         self._uploads.move_to_end(id)
         upload.used_at = time.monotonic()
-        added = len(part) - len(upload.parts.get(number, b""))
-        upload.parts[number] = part
+        self._set_size(id, part, len(content))
+        large.write_part(upload.number, part, content)
+
+    def _set_size(self, id: str, part: int, size: int | None) -> None:
+        """Record that a part has arrived, or with None that it has not."""
+        if (upload := self._uploads.get(id)) is None:  # the failed batch has dropped it
+            return
+        added = (size or 0) - upload.sizes.pop(part, 0)
+        if size is not None:
+            upload.sizes[part] = size
         upload.bytes += added
         self._bytes += added
-        self._store.write_part(upload.number, number, part)
 
     def is_finished(self, id: str) -> bool:
         return id in self._finished
 
-    def finish(self, id: str, count: int, kind: int, payload: bytes) -> Lattice:
-        """Return the value, and forget the transfer. Raises NoTransferError, BadMessageError."""
+    def finish(self, id: str, key: str, count: int, kind: int, payload: bytes) -> Lattice:
+        """Return the value, and forget the transfer. Raises KvsError, BadMessageError."""
         upload = self._uploads.get(id)
-        if upload is None or len(upload.parts) != count or max(upload.parts) != count - 1:
+        if upload is None or len(upload.sizes) != count or max(upload.sizes) != count - 1:
             raise NoTransferError(f"the transfer {id[:100]!r} is not complete")
-        self._forget(id)
-        parts = [upload.parts[number] for number in range(count)]
+        stored = self._store.large.describe(upload.number, count, upload.bytes)
         if kind == anna.LWW:
-            self._store.on_failure(lambda: self._store.discard(upload.number, count))
-            return LargeLWW(LWW.parse(payload).timestamp, parts, upload.number)
-        self._store.discard(upload.number, count)
-        return join(kind, payload, parts)
+            lattice: Lattice = LargeLWW(LWW.parse(payload).timestamp, stored)
+        else:  # the store merges such a value in memory
+            self._store.check_room(key, upload.bytes)
+            lattice = join(kind, payload, [*map(stored.read, range(count))])
+            self._store.discard_on_commit(upload.number)
+        self._forget(id)
+        self._store.on_failure(partial(self._reopen, id, upload))
+        return lattice
+
+    def _reopen(self, id: str, upload: _Upload) -> None:
+        self.drop(id)  # a repeated part may have begun it anew
+        self._uploads[id] = upload
+        self._bytes += upload.bytes
 
     def remember(self, id: str) -> None:
         """Recognize a finished transfer if its client asks again."""
@@ -76,8 +105,7 @@ class Uploads:
     def drop(self, id: str) -> None:
         """Discard the parts of a transfer."""
         if id in self._uploads:
-            upload = self._forget(id)
-            self._store.discard(upload.number, max(upload.parts) + 1)
+            self._store.large.discard(self._forget(id).number)
 
     def drop_idle(self) -> None:
         """Discard transfers that do not go on."""
@@ -93,41 +121,70 @@ class Uploads:
         return upload
 
 
+@dataclass(slots=True)
+class _Download:
+    parts: int
+    read: Callable[[int], bytes]
+    own_bytes: int = 0
+    """The memory that only this transfer takes."""
+    held: int | None = None
+    """The number of the large value that it holds, until the last part has been read."""
+    used_at: float = 0.0
+
+
 class Downloads:
     """The values that clients are reading, by the ids of their transfers. They do not change meanwhile."""
 
-    def __init__(self) -> None:
+    def __init__(self, large: LargeValues) -> None:
+        self._large = large
         self._server = f"{random.SystemRandom().getrandbits(64):x}"
         """A random id, so that transfer ids differ from those before a restart."""
         self._number = 0
-        self._downloads: OrderedDict[str, tuple[float, Sequence[bytes], int]] = OrderedDict()
-        """When each was used last, its parts, and how much memory only it takes. The oldest use is first."""
+        self._downloads: OrderedDict[str, _Download] = OrderedDict()
+        """The one that was used last is at the end."""
         self._bytes = 0
 
     def add(self, parts: Sequence[bytes], own_bytes: int = 0) -> str:
         """Return the id of a new transfer. `own_bytes` is what the parts take beside the store's memory."""
+        return self._add(_Download(len(parts), parts.__getitem__, own_bytes))
+
+    def add_stored(self, stored: StoredParts) -> str:
+        """Return the id of a new transfer, which reads each part from the file when it is requested."""
+        self._large.hold(stored.number)
+        return self._add(_Download(stored.parts, stored.read, held=stored.number))
+
+    def _add(self, download: _Download) -> str:
         self._number += 1
         id = f"{self._server}-{self._number}"
-        self._bytes += own_bytes
+        self._bytes += download.own_bytes
         while self._downloads and self._bytes > MAX_DOWNLOAD_BYTES:  # their clients begin again
             self._drop_oldest()
-        self._downloads[id] = time.monotonic(), parts, own_bytes
+        download.used_at = time.monotonic()
+        self._downloads[id] = download
         return id
 
     def part(self, id: str, number: int) -> bytes:
-        """Raises NoTransferError."""
-        found = self._downloads.get(id)
-        if found is None or number >= len(found[1]):
+        """Return a part. Raises NoTransferError, KvsError."""
+        download = self._downloads.get(id)
+        if download is None or number >= download.parts:
             raise NoTransferError(f"there is no transfer {id[:100]!r} with a part {number}")
-        self._downloads[id] = time.monotonic(), *found[1:]
+        download.used_at = time.monotonic()
         self._downloads.move_to_end(id)
-        return found[1][number]
+        if number == download.parts - 1:  # clients read in order
+            self._release(download)
+        return download.read(number)
 
     def drop_idle(self) -> None:
         """Forget transfers that do not go on."""
-        while self._downloads and time.monotonic() - next(iter(self._downloads.values()))[0] >= IDLE_S:
+        while self._downloads and time.monotonic() - next(iter(self._downloads.values())).used_at >= IDLE_S:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        _, (_, _, own_bytes) = self._downloads.popitem(last=False)
-        self._bytes -= own_bytes
+        _, download = self._downloads.popitem(last=False)
+        self._bytes -= download.own_bytes
+        self._release(download)
+
+    def _release(self, download: _Download) -> None:
+        if download.held is not None:
+            self._large.release(download.held)
+            download.held = None

@@ -1,4 +1,4 @@
-"""Large values in parts, as they are sent, kept in memory and written to the store's file.
+"""Large values in parts, as they are sent and as they lie in the store's file.
 
 Each part takes about a millisecond, so requests of others are served in between. Original clients send and
 read whole values.
@@ -6,14 +6,15 @@ read whole values.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.wire import anna_pb2 as anna
 
 PART_BYTES: Final = 1 << 18
+MAX_PARTS: Final = 1 << 20
 
 
 class NoTransferError(KvsError):
@@ -32,31 +33,45 @@ def join(kind: int, payload: bytes, parts: Sequence[bytes]) -> Lattice:
     return LWW(LWW.parse(payload).timestamp, content)
 
 
-class LargeLWW(LWW):
-    """A last-writer-wins value in parts, which the store copies as a whole only for original clients."""
+class StoredParts(NamedTuple):
+    """Describes the bytes of a large value, without holding them."""
 
-    parts: tuple[bytes, ...]
     number: int
     """Where the parts are in the store's file."""
+    parts: int
+    size: int
+    counted_bytes: int
+    """How much the value counts against the store's limit."""
+    read: Callable[[int], bytes]
+    """Returns a part. Raises KvsError, and NoTransferError if the value has been deleted."""
 
-    def __init__(self, timestamp: int, parts: Sequence[bytes], number: int) -> None:
-        vars(self).update(timestamp=timestamp, parts=tuple(parts), number=number)
+
+class LargeLWW(LWW):
+    """A last-writer-wins value whose bytes stay in the store's file. Each use of `value` reads them."""
+
+    stored: StoredParts
+
+    def __init__(self, timestamp: int, stored: StoredParts) -> None:
+        vars(self).update(timestamp=timestamp, stored=stored)
 
     @property
     def value(self) -> bytes:  # type: ignore[override]
-        return b"".join(self.parts)
+        return b"".join(map(self.stored.read, range(self.stored.parts)))
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.parts))
+        return self.stored.size
 
     def at(self, timestamp: int) -> LargeLWW:
-        return LargeLWW(timestamp, self.parts, self.number)
+        return LargeLWW(timestamp, self.stored)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, LWW) or other.timestamp != self.timestamp:
+        if not isinstance(other, LWW) or (other.timestamp, other.size) != (self.timestamp, self.size):
             return False
-        return self.parts == other.parts if isinstance(other, LargeLWW) else self.value == other.value
+        if not isinstance(other, LargeLWW):
+            return self.value == other.value
+        own, theirs = self.stored, other.stored
+        return own.parts == theirs.parts and all(own.read(n) == theirs.read(n) for n in range(own.parts))
 
     def __hash__(self) -> int:
         return hash(self.timestamp)

@@ -10,11 +10,13 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice, merge_contents
 from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
+from ray_sched.kvs.value_parts import LargeLWW
 from ray_sched.kvs.vector_clock import VectorClock
 
 VALUE_OVERHEAD_BYTES: Final = 100
@@ -36,7 +38,12 @@ class StoredValue(ABC):
     def __init__(self, kind: type[Lattice]) -> None:
         self.kind = kind
         self.bytes = 0
-        """About how much memory the value takes."""
+        """How much the value counts against the store's limit: about the memory that it takes."""
+
+    @property
+    def size(self) -> int:
+        """About how large the value is, in memory or in the file."""
+        return self.bytes
 
     @property
     @abstractmethod
@@ -49,8 +56,9 @@ class StoredValue(ABC):
         With `replaces`, a last-writer-wins value wins whatever its timestamp.
         """
         change = self._merge(written, replaces)
-        if change is None:
-            return None
+        return None if change is None else self._counted(change)
+
+    def _counted(self, change: RowChange) -> RowChange:
         self.bytes += change.added_bytes
 
         def undo() -> None:
@@ -79,6 +87,16 @@ class Single(StoredValue):
     """The timestamp that a write needs to win."""
     _is_own_time = False
     """True if `_written_at` was not ahead of our clock when set. If it is now, the clock was set back."""
+
+    @property
+    def size(self) -> int:
+        return self.lattice.size if isinstance(self.lattice, LargeLWW) else self.bytes
+
+    def move(self, large: LargeLWW) -> RowChange:
+        """Replace the value by its copy in parts. This is no write: the same writes win as before."""
+        before, self.lattice = self.lattice, large
+        undo = partial(setattr, self, "lattice", before)
+        return self._counted(RowChange({0: large}, _length(large) - _length(before), undo))
 
     def _merge(self, written: Lattice, replaces: bool) -> RowChange | None:
         before, written_before, was_own_time = self.lattice, self._written_at, self._is_own_time
@@ -120,6 +138,8 @@ def _not_ahead(timestamp: int) -> int:
 
 
 def _length(lattice: Lattice | None) -> int:
+    if isinstance(lattice, LargeLWW):
+        return lattice.stored.counted_bytes
     assert lattice is None or isinstance(lattice, (LWW, Priority))
     return 0 if lattice is None else lattice.size
 

@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from tests.waiting import WAIT_S
@@ -50,3 +51,9 @@ def serve(ip: str, stack: ExitStack, store: Store) -> KvsServer:
     server.start()
     stack.callback(server.stop)
     return server
+
+
+def read(store: Store, key: str) -> Lattice | None:
+    """Return a value with its bytes, so that it outlives the store."""
+    lattice = store.get(key)
+    return LWW(lattice.timestamp, lattice.value) if isinstance(lattice, LWW) else lattice

@@ -23,7 +23,7 @@ from ray_sched.kvs.lattices import Lattice, MultiCausal, OrderedSetLattice, Prio
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import loads
 
-from .conftest import serve
+from .conftest import read, serve
 
 FILES = sorted(Path(__file__).parent.glob("format_*.db"))
 WRITTEN_AT = 1_798_073_343.0
@@ -46,7 +46,7 @@ def path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 def contents(path: Path) -> dict[str, Lattice | None]:
     with closing(Store(str(path), clock=lambda: WRITTEN_AT)) as store:
         keys = store.keys()
-        return {key: store.get(key) for key in keys}
+        return {key: read(store, key) for key in keys}
 
 
 def test_everything_is_there(path: Path, ip: str, stack: ExitStack) -> None:

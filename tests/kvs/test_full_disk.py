@@ -12,55 +12,65 @@ import pytest
 
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 
-VALUE_BYTES = 700_000
-WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1"'
+WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
 
 
 @pytest.mark.timeout(300)
-def test_a_full_disk_is_named_and_deleting_makes_room(ip: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("size", [700_000, 5_000_000])
+def test_a_full_disk_is_named_and_deleting_makes_room(ip: str, tmp_path: Path, size: int) -> None:
     """In a namespace of its own, every user may mount a disk, unless the system forbids it."""
     namespace = ["unshare", "--map-root-user", "--mount", "bash", "-c"]
     mount = [*namespace, 'mount -t tmpfs tmpfs "$0"', str(tmp_path)]
     if subprocess.run(mount, check=False, capture_output=True).returncode:
         pytest.skip("this system does not let its users mount a disk")
     subprocess.run(
-        [*namespace, WITH_SMALL_DISK, "bash", str(tmp_path), sys.executable, __name__, ip], check=True
+        [*namespace, WITH_SMALL_DISK, "bash", str(tmp_path), sys.executable, __name__, ip, str(size)],
+        check=True,
     )
 
 
-def main(ip: str, disk: Path) -> None:
+def main(ip: str, disk: Path, size: int) -> None:
     with closing(Store(str(disk / "store.db"))) as store:
         server = KvsServer(ip, store)
         server.start()
         with KvsClient(ip, ip) as client:
             counts = []
             for _ in range(3):
-                keys = put_until_full(client)
+                keys = put_until_full(client, size)
                 counts.append(len(keys))
                 fill(disk / "of another program")
                 assert not os.statvfs(disk).f_bavail
                 for key in keys:
                     client.remove(key)
-            assert counts[0] > 20 and min(counts) > counts[0] * 0.8, counts
+            assert counts[0] * size > 14_000_000 and min(counts) > counts[0] * 0.8, counts
+            accepted = put_until_full(client, size)
+            fill(disk / "of another program")
         server.stop()
+    os.truncate(disk / "of another program", (disk / "of another program").stat().st_size // 2)
+    with closing(Store(str(disk / "store.db"))) as store:
+        assert sorted(store.keys()) == sorted(accepted)
+        for key, value in accepted.items():
+            found = store.get(key)
+            assert isinstance(found, LWW) and found.value == value
 
 
-def put_until_full(client: KvsClient) -> list[str]:
-    """Return the keys of all values that the store took."""
-    keys: list[str] = []
+def put_until_full(client: KvsClient, size: int) -> dict[str, bytes]:
+    """Return all values that the store took."""
+    accepted: dict[str, bytes] = {}
     while True:
-        key = f"key {len(keys)}"
+        key, value = f"key {len(accepted)}", os.urandom(size)
         try:
-            client.put_bytes(key, os.urandom(VALUE_BYTES))
+            client.put_bytes(key, value)
         except KvsError as error:
             assert "the disk is full" in str(error)
             assert client.get_bytes(key) is None
-            assert all(len(client.get_bytes(key) or b"") == VALUE_BYTES for key in keys)
-            return keys
-        keys.append(key)
+            assert all(client.get_bytes(key) == value for key, value in accepted.items())
+            return accepted
+        accepted[key] = value
 
 
 def fill(path: Path) -> None:
@@ -70,4 +80,4 @@ def fill(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]))
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))

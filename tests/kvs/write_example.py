@@ -50,7 +50,7 @@ def write(kvs: KvsClient, other: KvsClient) -> None:
 
 def main(path: str) -> None:
     # So that a small file has a large value.
-    store_module.PART_BYTES = parts_module.PART_BYTES = 1 << 12  # type: ignore[misc]
+    store_module.LARGE_BYTES = parts_module.PART_BYTES = 1 << 12  # type: ignore[misc]
     with closing(Store(path)) as store:
         server = KvsServer(IP, store)
         server.start()
