@@ -482,6 +482,17 @@ def test_a_failed_job_holds_its_argument_for_a_retry(machine: Machine, tmp_path:
 
 
 @durable
+@pytest.mark.parametrize(("size", "stored"), [(60_000, 0), (100_000, 1), (500_000, 1)])
+def test_a_waiting_job_has_each_large_argument_in_the_store(machine: Machine, size: int, stored: int) -> None:
+    length = machine.client.function(len)
+    job = length.options(delay_s=30).enqueue(bytes(size))
+    in_ingress = len(machine.ingress.owner.table.calls[job.id].arguments)
+    assert (len(machine.given_keys()), in_ingress < 1000) == (stored, stored)
+    assert job.cancel() and length.enqueue(bytes(size)).result(WAIT_S) == size
+    eventually(lambda: not machine.given_keys(), "the arguments are freed")
+
+
+@durable
 def test_an_argument_that_the_store_refuses_travels_in_the_message(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

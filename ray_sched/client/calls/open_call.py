@@ -102,7 +102,9 @@ class OpenCall:
 class SentArguments:
     """Where the scheduler finds the large arguments of a call. This may outlive the call and its future."""
 
-    def __init__(self, call: OpenCall) -> None:
+    def __init__(self, call: OpenCall, stored_bytes: int) -> None:
+        self.stored_bytes = stored_bytes
+        """An argument without a file may go to the store if it has this size or more."""
         self.id, self.what, self.timeout_s = call.future.id, call.future.what, call.timeout_s
         self.header, self.own = call.header, call.arguments
         self.has_files, self.files = call.has_files, call.dependencies.files

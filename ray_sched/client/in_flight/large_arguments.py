@@ -21,6 +21,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.arguments import Given, arguments_in, without_files
 from ray_sched.client.calls.open_call import OpenCall, SentArguments
@@ -39,7 +40,10 @@ from ray_sched.wire.codec import parse
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
 STORED_BYTES: Final = 1 << 20
-"""A smaller argument that has no file stays in the message: the store would cost each call a round trip."""
+"""A smaller argument that has no file stays in the message: the store would cost each call a round trip.
+
+For jobs on disk, the limit is `LARGE_BYTES`.
+"""
 AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 
@@ -66,12 +70,15 @@ class LargeArguments:
 
     def prepare(self, call: OpenCall) -> None:
         """Choose the place for the arguments of a call that is sent next."""
-        if not call.has_files and len(call.arguments) < STORED_BYTES:
+        # A job may wait for long. In the store, its arguments take no memory meanwhile.
+        is_kept = call.options.detached and self._peer.is_durable
+        stored_bytes = LARGE_BYTES if is_kept else STORED_BYTES
+        if not call.has_files and len(call.arguments) < stored_bytes:
             call.large = None
             return
         # If it is sent again, the scheduler may have the earlier message, and ignore this one.
         may_be_in_use = call.large is not None and call.large.needs_program and not self._is_leaving
-        call.large = large = SentArguments(call)
+        call.large = large = SentArguments(call, stored_bytes)
         if call.has_files and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
             return
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
@@ -160,7 +167,7 @@ class LargeArguments:
             for place, value in enumerate(arguments.values):
                 if value.shared:
                     self._put(large, value, bytes(shared_files.content_of(value.shared).whole))
-                elif len(body := value.joint or value.body) >= STORED_BYTES:
+                elif len(body := value.joint or value.body) >= large.stored_bytes:
                     self._put(large, value, shared_files.joined([memoryview(body)]))
                     if value.joint:  # one pickle has them all
                         value.type = cb.DEFAULT
