@@ -21,6 +21,7 @@ from ray_sched.cluster.turns import Turn
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
+from ray_sched.code.process_objects import refuse_reference
 from ray_sched.code.served import Served
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import placeholders
@@ -67,7 +68,7 @@ class HandleRequest(NamedTuple):
 def _reduce_ref(ref: Any) -> Any:
     refs = _found_refs.get()
     if refs is None:
-        return ref.__reduce__()
+        refuse_reference(ref)
     refs.append(ref)
     return placeholders.result_of, (str(len(refs) - 1),)
 

@@ -64,7 +64,7 @@ def _reduce_generator(generator: Any) -> Any:
     return generator.__reduce_ex__(4)
 
 
-def _refuse(reference: Any) -> NoReturn:
+def refuse_reference(reference: Any) -> NoReturn:
     raise TypeError("Ray's ObjectRef cannot be sent: return or pass the object itself, or use client.put")
 
 
@@ -73,5 +73,5 @@ _REDUCERS: Final = {
     ("numpy.random", "Generator"): _reduce_generator,
     ("numpy.random", "RandomState"): _reduce_generator,
     ("torch", "Generator"): _reduce_generator,
-    ("ray", "ObjectRef"): _refuse,
+    ("ray", "ObjectRef"): refuse_reference,
 }

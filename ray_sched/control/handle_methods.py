@@ -44,6 +44,8 @@ from ray_sched.wire.curve import Keys
 
 _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
 """The threads for each kind of request. DAGs have their own, because they may wait long for executors."""
+_WRITES: Final = ("register", "put", "limit")
+"""The methods whose effect a request for any other name may need."""
 
 T = TypeVar("T")
 Wait = Coroutine[Any, Any, "RemoteValue"]
@@ -82,6 +84,13 @@ async def _final(result: Any) -> Any:
     return await result if inspect.iscoroutine(result) else result
 
 
+def _subject_of(request: HandleRequest) -> str:
+    """Return the name of the function, DAG, store key or call that a request is about."""
+    given = request.args[1:] if request.method == "register" else request.args
+    name = given[0] if given else request.keywords.get("name", request.keywords.get("key"))
+    return f"about {name}" if isinstance(name, str) else "about nothing"
+
+
 class HandleMethods:
     """The methods that `docs/ray.md` describes.
 
@@ -95,6 +104,8 @@ class HandleMethods:
         self._declared = DeclaredOptions(kvs, config.kvs_host)
         self._threads = Threads("handle", _THREADS)
         self._turns = Turns()
+        self._writes: set[asyncio.Event] = set()
+        """The unfinished `_WRITES` from Ray's own handles. Each event is set at the end of one."""
 
     def close(self) -> None:
         self._threads.close()
@@ -107,7 +118,23 @@ class HandleMethods:
         return await _final(result)
 
     async def carry_out(self, request: HandleRequest) -> Any:
-        return await _final(await self._take_effect(request))
+        """Carry out a request from Ray's own handle, which does not name its sender.
+
+        It follows the earlier requests for the same name, and all earlier `_WRITES`.
+        """
+        earlier, done = [*self._writes], asyncio.Event()
+        if request.method in _WRITES:
+            earlier = []
+            self._writes.add(done)
+        try:
+            async with self._turns.take(Turn(_subject_of(request), 0, is_counted=False)):
+                for write in earlier:
+                    await write.wait()
+                result = await self._take_effect(request)
+        finally:
+            self._writes.discard(done)
+            done.set()
+        return await _final(result)
 
     async def _take_effect(self, request: HandleRequest) -> Any:
         options = [dict(request.options)] if request.method in OPTIONS else []

@@ -371,3 +371,25 @@ def test_the_handle_serves_as_rays_own(group: Group, scheduler: Any) -> None:
         return ray.get(handle.call.remote("handle_negate", x=2))
 
     assert get(task.remote(scheduler)) == -2
+
+
+def test_an_object_ref_is_refused_also_where_a_handle_is_known(scheduler: Any, client: Client) -> None:
+    def with_handle(handle: Any) -> Any:
+        return handle.list.remote()
+
+    with pytest.raises(ray_sched.BadMessageError, match="Ray's ObjectRef cannot be sent"):
+        client.submit(with_handle, scheduler).result(WAIT_S)
+    with pytest.raises(ray_sched.BadMessageError, match="Ray's ObjectRef cannot be sent"):
+        client.submit(len, [ray.put(1)]).result(WAIT_S)
+
+
+def test_the_methods_of_rays_own_handle_follow_what_they_need(group: Group) -> None:
+    own = ray.get_actor(names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE)
+    for number in range(40):
+        own.put.remote("own_key", number)
+        own.register.remote(lambda library, n=number: (n, library.get("own_key")), f"own_{number % 20}")
+        assert get(own.call.remote(f"own_{number % 20}")) == (number, number)
+    own.register.remote(lambda library: 1, "own_one")
+    own.register_dag.remote("own_dag", ["own_one"])
+    assert get(own.call_dag.remote("own_dag")) == 1
+    get(own.delete_dag.remote("own_dag"))
