@@ -18,7 +18,7 @@ from ray_sched.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
-    {"cli", "django", "local"},
+    {"cli", "cloudburst", "django", "local"},
     {"web"},
     {"control", "executor"},
     {"ingress", "relay"},

@@ -74,12 +74,12 @@ def connect(
         kvs_routing_ports = home.kvs_routing_ports
     host = host or default_host()
     found = find_ports(host)
-    contact = _contact(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    contact = open_contact(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
     if found != host and _split(found)[1] and (direct := find_ports(host)) != found:
         contact.connection.close()
         contact.kvs.close()
-        contact = _contact(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+        contact = open_contact(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     return Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
 
 
@@ -88,7 +88,10 @@ def default_host() -> str:
     return os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
 
 
-def _contact(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float) -> Contact:
+def open_contact(
+    host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float
+) -> Contact:
+    """Connect to a scheduler and its store. For the arguments and the errors see `connect`."""
     ip, relay_port = _split(host)
     local_ip = local_ip or _local_ip(ip)
     connection = Connection(ip, local_ip, own_keys, relay_port)
@@ -128,7 +131,7 @@ def _contact(host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, ti
         peer_of(group or ""),
         open_ip=local_ip if own_keys is None and not relay_port else "",
         is_program=is_program,
-        again=partial(_contact, host, local_ip, kvs_ports, own_keys),
+        again=partial(open_contact, host, local_ip, kvs_ports, own_keys),
     )
 
 
@@ -188,7 +191,7 @@ def reconnect(host: str, timeout_s: float) -> Client:
     with _shared_lock:
         client = _shared.get(home.host)
         if client is None:
-            contact = _contact(home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s)
+            contact = open_contact(home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s)
             client = Client(contact, timeout_s=timeout_s, shows_prints=True, reopen=reconnect, is_shared=True)
             _shared[home.host] = client
         return client

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import importlib
 import pickle
 from collections import deque
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
-from ray_sched.errors import BadMessageError, KeyMissingError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, KeyMissingError
 from ray_sched.executor.state.lattice_values import revealed
 from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.kvs.anna_client import AnnaClient, keys_in, put_as_original
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import parse_lattice
-from ray_sched.kvs.objects import payload_of, set_lattice
-from ray_sched.serialization.values import PROTOCOL, dumps, dumps_as_original, loads_stored
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.numpy_pickles import for_numpy_1
+from ray_sched.serialization.values import PROTOCOL, dumps, loads_stored
 from ray_sched.wire.codec import check_name
 from ray_sched.wire.ports import Layout, tcp
 
@@ -70,7 +69,7 @@ class UserLibrary:
         not answer, and BadMessageError if a value does not load.
         """
         values: dict[str, Any] = {}
-        for key, lattice in self._cache.get_many(dict.fromkeys(_keys_in(ref), deserialize)).items():
+        for key, lattice in self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize)).items():
             values[key] = None if lattice is None else revealed(lattice, deserialize, self._is_original)
             if deserialize:
                 self._cache.keep(key, lattice, values[key])
@@ -127,7 +126,7 @@ class UserLibrary:
             )
         ip, tid = dest
         message = pickle.dumps((self.getid(), bytestr), protocol=PROTOCOL)
-        self._send(tcp(ip, self._layout.port(self._layout.user_message, int(tid))), message)
+        self._send(tcp(ip, self._layout.port(self._layout.user_message, int(tid))), for_numpy_1(message))
 
     def recv(self) -> list[tuple[Address, bytes]]:
         """Return the messages that have arrived since the last call, the oldest first, without waiting.
@@ -162,57 +161,9 @@ class OriginalLibrary(UserLibrary):
         self.__dict__ = library.__dict__
 
     def _put(self, key: str, value: Any) -> Any:
-        if not isinstance(value, set):
-            # Empty bytes are pickled, because an empty value stands for a deleted key.
-            self._kvs.put_bytes(key, dumps_as_original(value) or dumps(value))
-            return {key: True}
-        try:
-            self._kvs.put(key, set_lattice(value, as_original=True))
-        except LatticeMismatchError:  # it holds an ordinary value, perhaps a set from one of our clients
-            held = self.get(key)
-            members = held | value if isinstance(held, (set, frozenset)) else value
-            self._kvs.put_many({key: set_lattice(members, as_original=True)}, replaces=True)
+        put_as_original(self._kvs, key, value)
         return {key: True}
 
-
-class AnnaClient:
-    """Reads and writes the lattices of Anna's Python package `anna`, as its client does."""
-
-    def __init__(self, kvs: KvsClient) -> None:
-        self._kvs = kvs
-
-    def get(self, keys: str | list[str]) -> dict[str, Any]:
-        """Return the lattice of each store key, or None.
-
-        Raises as `UserLibrary.get` does, and ImportError.
-        """
-        try:
-            anna = importlib.import_module("anna.base_client").BaseAnnaClient
-        except ImportError as error:
-            raise ImportError(
-                f"anna_client.get needs Anna's Python package ({error}): install it where the executors run, "
-                "or use the library's `get`"
-            ) from error
-        found: dict[str, Any] = dict(self._kvs.get_many(_keys_in(keys)))
-        for key, lattice in found.items():
-            if lattice is not None:  # the package has no public way from a message to a lattice
-                message = SimpleNamespace(lattice_type=lattice.type, payload=lattice.serialize())
-                found[key] = anna._deserialize(None, message)
-        return found
-
-    def put(self, keys: str | list[str], values: Any) -> dict[str, bool]:
-        """Merge a lattice into the value of each store key. Raises as `UserLibrary.put` does."""
-        lattices = {}
-        for key, value in zip(_keys_in(keys), values if isinstance(values, list) else [values], strict=False):
-            if not hasattr(value, "serialize"):
-                raise BadMessageError(
-                    f"a {type(value).__name__} is not a lattice of Anna: store it with the library's `put`"
-                )
-            message, lattice_type = value.serialize()
-            lattices[key] = parse_lattice(lattice_type, message.SerializeToString())
-        self._kvs.put_many(lattices)
-        return dict.fromkeys(lattices, True)
-
-
-def _keys_in(keys: str | list[str]) -> list[str]:
-    return [check_name("a store key", key) for key in (keys if isinstance(keys, list) else [keys])]
+    def send(self, dest: Address, bytestr: bytes) -> None:
+        """Send a message. It may be a pickle with arrays, and the receiver may be an original executor."""
+        super().send(dest, for_numpy_1(bytestr) if type(bytestr) is bytes else bytestr)
