@@ -142,7 +142,7 @@ def _missing_place(top: str) -> Path | None:
 
 def _collect(folder: str) -> Sources:
     main = getattr(sys.modules["__main__"], "__file__", None)
-    tops = {*own_modules.tops(), *_needed, *(_imports(Path(main)) if main else ())}
+    tops = {*own_modules.tops(), *_needed, *(imports_in(Path(main)) if main else ())}
     files, origins = files_of_modules(tops, place_of)
     python = "{}.{}".format(*sys.version_info)
     return pack(Manifest(folder, origins, [*own_path()], python), files)
@@ -163,10 +163,11 @@ def files_of_modules(
         if (place := find(top)) is None:
             continue
         origins[top] = str(place.parent)
+        place = own_modules.copy_of(place)
         found = {f"{place.name}/{file.relative_to(place).as_posix()}": file for file in _files_of(place)}
         files.update(found if place.is_dir() else {place.name: place})
         for file in found.values():
-            left.update(_imports(file) - seen)
+            left.update(imports_in(file) - seen)
     return files, dict(sorted(origins.items()))
 
 
@@ -180,7 +181,7 @@ def _files_of(place: Path) -> list[Path]:
     return files
 
 
-def _imports(file: Path) -> frozenset[str]:
+def imports_in(file: Path) -> frozenset[str]:
     """Return the top-level modules that a source file imports, anywhere in it."""
     try:
         status = file.stat()

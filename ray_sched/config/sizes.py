@@ -13,3 +13,11 @@ def bytes_in(size: object) -> int:
         raise ValueError("a number of bytes, or a size such as 500MB or 16GiB")
     number, prefix, is_binary = found.groups()
     return int(Decimal(number) * (1024 if is_binary else 1000) ** " kmgt".index(prefix or " "))
+
+
+def size_text(size: int) -> str:
+    """Return a number of bytes as a text such as "4.1 MB"."""
+    for unit, factor in (("GB", 10**9), ("MB", 10**6), ("kB", 10**3)):
+        if size >= factor:
+            return f"{size / factor:.1f} {unit}"
+    return f"{size} B"

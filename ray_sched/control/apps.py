@@ -7,7 +7,7 @@ rest, so a deployment goes on if its client dies, and after a restart of any act
 2. It moves the releases to their next states, and writes the table.
 3. It has the Catalog send the calls of each function to the release that serves it.
 
-The Policy learns only after step 3 that an old release may end.
+The Policy learns only after step 3 that an old release may end. The same thread removes unused files.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
 from ray_sched.control.catalog import Catalog
+from ray_sched.control.release_store import ReleaseStore
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, NoResourcesError, RaySchedError
+from ray_sched.errors import BadMessageError, LatticeMismatchError, NoResourcesError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import kinds
@@ -46,6 +47,7 @@ class Apps:
         self._kvs = kvs
         self._catalog = catalog
         self._key = releases.table_key(config.kvs.host, config.group_name)
+        self._store = ReleaseStore(kvs, self._key)
         self._policy = ActorClient(config.group_name, names.POLICY)
         self._lock = threading.Lock()
         self._table = ReleaseTable()
@@ -76,20 +78,42 @@ class Apps:
         """Carry out a request, and return the releases of its app, or of all apps. Raises RaySchedError."""
         if not self._catalog.is_loaded.is_set():
             raise NoResourcesError("the scheduler still waits for the key-value store: try again")
+        if request.action == AppRequest.OFFER:
+            return self._offer(request.id)
         if request.action in (AppRequest.DEPLOY, AppRequest.ROLLBACK):
             self._add_release(request)
+        elif request.action == AppRequest.WITHDRAW:
+            self._withdraw(request.id)
         elif request.action == AppRequest.REMOVE:
             self._remove(request.name)
         elif request.action != AppRequest.LIST:
             raise BadMessageError("this group does not know that request for apps: upgrade it")
         return AppReleases(releases=self.shown(request.name))
 
+    def _offer(self, id: str) -> AppReleases:
+        """Keep the pieces of a list for a while, and say which of them the store has."""
+        _check_request(id)
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if not table.has_offer(id):
+                self._store.take_upload(id, releases.LISTS + id)
+            table.offer(id, time.time())
+            self._save(table)
+            self._kvs.remove_future(releases.UPLOADS + id)
+            return AppReleases(
+                pieces=self._store.prefix, stored=self._store.stored(table, releases.LISTS + id)
+            )
+
+    def _withdraw(self, id: str) -> None:
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if table.has_offer(id):
+                table.withdraw(id)
+                self._save(table)
+
     def _add_release(self, request: AppRequest) -> None:
         releases.check_app(request.name)
-        if not re.fullmatch("[0-9a-f]{32}", request.id):
-            raise BadMessageError("a request for a release needs an id of 32 hex digits")
-        if local_mode.is_on():
-            raise BadMessageError("an app needs processes of its own, which Ray's local mode does not have")
+        _check_request(request.id)
         with self._lock:
             table = ReleaseTable(self._table.serialized())
             if table.has_request(request.id):
@@ -106,10 +130,8 @@ class Apps:
         releases.check_settings(request.settings)
         if request.settings.kind not in self._config.kinds:
             raise BadMessageError(kinds.unknown(request.settings.kind, self._config.kinds))
-        files = self._kvs.get_bytes(releases.UPLOADS + request.id)
-        if files is None:
-            raise KvsError("the key-value store does not have the source files: deploy them again")
-        self._kvs.put_bytes(release.files, files)
+        if release.files.startswith(releases.ARCHIVES):
+            self._store.take_upload(request.id, release.files)
 
     def _remove(self, name: str) -> None:
         with self._lock:
@@ -149,6 +171,7 @@ class Apps:
             self._changed.clear()
             try:
                 self._step()
+                self._remove_unused_files()
             except RaySchedError as error:
                 self._warnings.add("the releases of apps are checked again", error)
             is_starting = self._table.in_state(STARTING)
@@ -175,6 +198,21 @@ class Apps:
             if table.all != asked_for.all:
                 self._save(table)
                 self._publish()
+
+    def _remove_unused_files(self) -> None:
+        if not self._table.offers:
+            return
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if not (ended := table.end_offers(time.time())):
+                return
+            if table.offers != self._table.offers:  # a late client must not deploy what is half removed
+                self._save(table)
+                table = ReleaseTable(table.serialized())
+            for files in ended:
+                del table.offers[files]
+            self._store.remove(ended, table)
+            self._save(table)
 
     def _wanted(self) -> dict[str, WantedRelease]:
         wanted = {}
@@ -216,7 +254,7 @@ class Apps:
             table.switch(release, functions)
 
     def _save(self, table: ReleaseTable) -> None:
-        unused = table.forget_old()
+        table.forget_old()
         self._kvs.put_bytes(self._key, table.serialized())
         before = {kind_of(each): each.state for each in self._table.all}
         self._table = table
@@ -224,8 +262,6 @@ class Apps:
             if release.state != before.get(kind_of(release)):
                 change = kind_of(release), AppRelease.State.Name(release.state).lower()
                 log.info("release=%s is %s", *change, extra={"cause": change})
-        for key in unused:
-            self._kvs.remove_future(key)
         starting = {kind_of(each) for each in table.in_state(STARTING)}
         self._deadlines = {kind: at for kind, at in self._deadlines.items() if kind in starting}
         self._left_to_lender = {kind: n for kind, n in self._left_to_lender.items() if kind in starting}
@@ -238,3 +274,11 @@ class Apps:
             dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
             self._catalog.serve(serving, dropped)
             self._published = table
+
+
+def _check_request(id: str) -> None:
+    """Raise BadMessageError if a request with this id cannot make a release."""
+    if not re.fullmatch("[0-9a-f]{32}", id):
+        raise BadMessageError("a request for a release needs an id of 32 hex digits")
+    if local_mode.is_on():
+        raise BadMessageError("an app needs processes of its own, which Ray's local mode does not have")

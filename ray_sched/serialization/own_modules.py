@@ -13,7 +13,7 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
 from types import ModuleType
@@ -36,6 +36,8 @@ _version = 0
 _found: set[str] = set()
 """The top-level modules that `find` has added."""
 _has_program = True
+copy_of: Callable[[Path], Path] = Path
+"""Returns where the files of a module are. The executor of an app has them in the copy of its release."""
 
 
 def is_own(name: str) -> bool:
@@ -113,6 +115,12 @@ def place_of(module: ModuleType) -> Path | None:
 
 @functools.cache
 def is_installed(place: Path) -> bool:
+    """Return whether this file or package folder of a top-level module counts as installed."""
+    place = copy_of(place)
+    return is_from_installer(place) or is_compiled(Path(os.path.realpath(place)))
+
+
+def is_from_installer(place: Path) -> bool:
     """Return whether this file or package folder of a top-level module was installed."""
     real = os.path.realpath(place)
     return (
@@ -121,7 +129,6 @@ def is_installed(place: Path) -> bool:
         or _is_package_folder(real) is not None
         or not os.path.exists(real)  # for example, in an archive
         or _has_record(place)
-        or _is_compiled(Path(real))
     )
 
 
@@ -134,7 +141,7 @@ def _has_record(place: Path) -> bool:
     return False
 
 
-def _is_compiled(place: Path) -> bool:
+def is_compiled(place: Path) -> bool:
     if place.is_file():
         return not place.name.endswith(tuple(SOURCE_SUFFIXES))
     return any(file.name.endswith(tuple(EXTENSION_SUFFIXES)) for file in files_in(place))

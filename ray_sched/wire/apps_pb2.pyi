@@ -55,6 +55,74 @@ class DeployedFunction(_message.Message):
     replicas: int
     def __init__(self, name: _Optional[str] = ..., signature: _Optional[str] = ..., options: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
 
+class ReleaseFiles(_message.Message):
+    __slots__ = ("folder", "identity", "files", "links", "folders", "roots", "environments", "path", "package_path", "python")
+    FOLDER_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    LINKS_FIELD_NUMBER: _ClassVar[int]
+    FOLDERS_FIELD_NUMBER: _ClassVar[int]
+    ROOTS_FIELD_NUMBER: _ClassVar[int]
+    ENVIRONMENTS_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    PACKAGE_PATH_FIELD_NUMBER: _ClassVar[int]
+    PYTHON_FIELD_NUMBER: _ClassVar[int]
+    folder: bytes
+    identity: FolderIdentity
+    files: _containers.RepeatedCompositeFieldContainer[ReleaseFile]
+    links: _containers.RepeatedCompositeFieldContainer[ReleaseLink]
+    folders: _containers.RepeatedScalarFieldContainer[bytes]
+    roots: _containers.RepeatedScalarFieldContainer[bytes]
+    environments: _containers.RepeatedScalarFieldContainer[bytes]
+    path: _containers.RepeatedScalarFieldContainer[bytes]
+    package_path: _containers.RepeatedScalarFieldContainer[bytes]
+    python: str
+    def __init__(self, folder: _Optional[bytes] = ..., identity: _Optional[_Union[FolderIdentity, _Mapping]] = ..., files: _Optional[_Iterable[_Union[ReleaseFile, _Mapping]]] = ..., links: _Optional[_Iterable[_Union[ReleaseLink, _Mapping]]] = ..., folders: _Optional[_Iterable[bytes]] = ..., roots: _Optional[_Iterable[bytes]] = ..., environments: _Optional[_Iterable[bytes]] = ..., path: _Optional[_Iterable[bytes]] = ..., package_path: _Optional[_Iterable[bytes]] = ..., python: _Optional[str] = ...) -> None: ...
+
+class ReleaseFile(_message.Message):
+    __slots__ = ("path", "size", "pieces", "is_executable", "is_ignored")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    PIECES_FIELD_NUMBER: _ClassVar[int]
+    IS_EXECUTABLE_FIELD_NUMBER: _ClassVar[int]
+    IS_IGNORED_FIELD_NUMBER: _ClassVar[int]
+    path: bytes
+    size: int
+    pieces: _containers.RepeatedScalarFieldContainer[bytes]
+    is_executable: bool
+    is_ignored: bool
+    def __init__(self, path: _Optional[bytes] = ..., size: _Optional[int] = ..., pieces: _Optional[_Iterable[bytes]] = ..., is_executable: bool = ..., is_ignored: bool = ...) -> None: ...
+
+class ReleaseLink(_message.Message):
+    __slots__ = ("path", "target")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    path: bytes
+    target: bytes
+    def __init__(self, path: _Optional[bytes] = ..., target: _Optional[bytes] = ...) -> None: ...
+
+class FolderIdentity(_message.Message):
+    __slots__ = ("inode", "born_ns", "host", "newest", "newest_changed_ns")
+    INODE_FIELD_NUMBER: _ClassVar[int]
+    BORN_NS_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_CHANGED_NS_FIELD_NUMBER: _ClassVar[int]
+    inode: int
+    born_ns: int
+    host: str
+    newest: bytes
+    newest_changed_ns: int
+    def __init__(self, inode: _Optional[int] = ..., born_ns: _Optional[int] = ..., host: _Optional[str] = ..., newest: _Optional[bytes] = ..., newest_changed_ns: _Optional[int] = ...) -> None: ...
+
+class FilesOffer(_message.Message):
+    __slots__ = ("files", "until")
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    files: str
+    until: float
+    def __init__(self, files: _Optional[str] = ..., until: _Optional[float] = ...) -> None: ...
+
 class AppRelease(_message.Message):
     __slots__ = ("app", "number", "state", "settings", "files", "request", "created_at", "previous", "copy_of", "functions", "error", "is_removed", "executors", "note")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -100,10 +168,16 @@ class AppRelease(_message.Message):
     def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., executors: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
 
 class AppReleases(_message.Message):
-    __slots__ = ("releases",)
+    __slots__ = ("releases", "offers", "pieces", "stored")
     RELEASES_FIELD_NUMBER: _ClassVar[int]
+    OFFERS_FIELD_NUMBER: _ClassVar[int]
+    PIECES_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
     releases: _containers.RepeatedCompositeFieldContainer[AppRelease]
-    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ...) -> None: ...
+    offers: _containers.RepeatedCompositeFieldContainer[FilesOffer]
+    pieces: str
+    stored: bytes
+    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ...) -> None: ...
 
 class AppRequest(_message.Message):
     __slots__ = ("action", "name", "id", "settings", "number")
@@ -113,10 +187,14 @@ class AppRequest(_message.Message):
         DEPLOY: _ClassVar[AppRequest.Action]
         ROLLBACK: _ClassVar[AppRequest.Action]
         REMOVE: _ClassVar[AppRequest.Action]
+        OFFER: _ClassVar[AppRequest.Action]
+        WITHDRAW: _ClassVar[AppRequest.Action]
     LIST: AppRequest.Action
     DEPLOY: AppRequest.Action
     ROLLBACK: AppRequest.Action
     REMOVE: AppRequest.Action
+    OFFER: AppRequest.Action
+    WITHDRAW: AppRequest.Action
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]

@@ -9,6 +9,8 @@
    release serves.
 3. A rollback is a new release with the files and settings of an earlier one.
 4. A function belongs to one app.
+5. Files without a release are an *offer*, which ends at a time. So the table knows all files in the store,
+   also during an upload and while they are removed.
 """
 
 from __future__ import annotations
@@ -22,13 +24,24 @@ from typing import Final, NamedTuple
 from ray_sched.core.catalog.function_settings import MAX_REPLICAS
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import kinds
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction, ReleaseSettings
+from ray_sched.wire.apps_pb2 import (
+    AppRelease,
+    AppReleases,
+    AppRequest,
+    DeployedFunction,
+    FilesOffer,
+    ReleaseSettings,
+)
 from ray_sched.wire.codec import parse
 
-FILES: Final = "ray_sched/releases/files/"
-"""The prefix of the store keys of source files."""
+LISTS: Final = "ray_sched/releases/lists/"
+"""The prefix of the store keys of `ReleaseFiles`."""
+ARCHIVES: Final = "ray_sched/releases/files/"
+"""The prefix of the store keys of ZIP archives, which clients of earlier versions deploy."""
 UPLOADS: Final = "ray_sched/releases/upload/"
-"""The prefix of the store keys of source files that a client has uploaded for a request. They expire."""
+"""The prefix of the store keys of the list or archive that a client writes for a request. They expire."""
+OFFER_S: Final = 600.0
+"""How long an offer lasts. A client repeats it while it uploads."""
 REMOVED: Final = "ray_sched/removed/"
 """The prefix of the store keys that mark removed functions.
 
@@ -70,6 +83,11 @@ class ReleaseLoad(NamedTuple):
 def table_key(store: str, group: str) -> str:
     """Return the store key of a group's releases. `store` is the setting `kvs.host`."""
     return "ray_sched/apps" if store == "embedded" else f"ray_sched/apps/{group}"
+
+
+def pieces_prefix(table_key: str) -> str:
+    """Return the prefix of the store keys of a group's pieces. The hash follows, in hex."""
+    return f"{table_key}/pieces/"
 
 
 def kind_of(release: AppRelease) -> str:
@@ -119,11 +137,15 @@ class ReleaseTable:
     """The releases of all apps. Raises BadMessageError if `stored` is not a serialized table."""
 
     def __init__(self, stored: bytes | None = None) -> None:
-        self.all: list[AppRelease] = [*parse(AppReleases, stored or b"").releases]
+        message = parse(AppReleases, stored or b"")
+        self.all: list[AppRelease] = [*message.releases]
         """All releases, the oldest first."""
+        self.offers = {offer.files: offer.until for offer in message.offers}
+        """By the store key of its files: the Unix time at which an offer ends."""
 
     def serialized(self) -> bytes:
-        return AppReleases(releases=self.all).SerializeToString(deterministic=True)
+        offers = [FilesOffer(files=files, until=until) for files, until in self.offers.items()]
+        return AppReleases(releases=self.all, offers=offers).SerializeToString(deterministic=True)
 
     def of(self, app: str, *states: int) -> list[AppRelease]:
         """Return the releases of an app: all, or those in these states."""
@@ -145,16 +167,41 @@ class ReleaseTable:
         for release in self.in_state(state):
             yield from ((release, function) for function in release.functions)
 
+    def files(self) -> set[str]:
+        """Return the store keys of the files of all releases and offers."""
+        return {*self.offers, *(each.files for each in self.all)}
+
+    # --- offers ---
+
+    def has_offer(self, id: str) -> bool:
+        return self.offers.get(LISTS + id, 0) > 0
+
+    def offer(self, id: str, now: float) -> None:
+        """Begin or extend an offer. `now` is Unix time."""
+        self.offers[LISTS + id] = now + OFFER_S
+
+    def withdraw(self, id: str) -> None:
+        if self.has_offer(id):
+            self.offers[LISTS + id] = 0
+
+    def end_offers(self, now: float) -> list[str]:
+        """End the offers whose time is over, for good. Return the store keys of all ended ones."""
+        ended = [files for files, until in self.offers.items() if until <= now]
+        self.offers.update(dict.fromkeys(ended, 0))
+        return ended
+
     # --- requests ---
 
     def deploy(self, request: AppRequest, now: float) -> AppRelease:
-        """Add a release that starts. `now` is Unix time."""
+        """Add a release that starts, with the files of the request's offer or archive. `now` is Unix time."""
         app, serving = request.name, self.serving(request.name)
+        files = (LISTS if self.has_offer(request.id) else ARCHIVES) + request.id
+        self.offers.pop(files, None)
         release = AppRelease(
             app=app,
             number=max((each.number for each in self.of(app)), default=0) + 1,
             settings=request.settings,
-            files=FILES + request.id,
+            files=files,
             request=request.id,
             created_at=now,
             previous=serving.number if serving else 0,
@@ -209,11 +256,11 @@ class ReleaseTable:
         _move(release, RETIRED)
         release.ClearField("functions")
 
-    def forget_old(self) -> set[str]:
-        """Remove the releases that are not kept. Return the store keys of the files that are now unused."""
-        before = {each.files for each in self.all}
+    def forget_old(self) -> None:
+        """Remove the releases that are not kept. Files that are now unused become offers that have ended."""
+        before = self.files()
         self.all = [each for each in self.all if self._is_kept(each)]
-        return before - {each.files for each in self.all}
+        self.offers.update(dict.fromkeys(sorted(before - self.files()), 0))
 
     def _is_kept(self, release: AppRelease) -> bool:
         if release.state not in (RETIRED, FAILED):

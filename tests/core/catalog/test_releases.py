@@ -69,9 +69,23 @@ def test_files_are_removed_with_the_last_release_that_has_them() -> None:
     roll_back(table)
     for _ in range(KEPT):
         deploy(table)
-    assert table.forget_old() == {second.files}
+    table.forget_old()
+    assert table.end_offers(0.0) == [second.files]
     deploy(table)
-    assert table.forget_old() == {first.files}
+    table.forget_old()
+    assert table.end_offers(0.0) == [second.files, first.files]
+
+
+def test_an_offer_keeps_its_files_until_it_ends_or_becomes_a_release() -> None:
+    table = ReleaseTable()
+    for id in ("deployed", "repeated", "withdrawn", "abandoned"):
+        table.offer(id, 0.0)
+    table.offer("repeated", 1.0)
+    table.withdraw("withdrawn")
+    assert table.deploy(AppRequest(name="shop", id="deployed"), 0.0).files == releases.LISTS + "deployed"
+    table = ReleaseTable(table.serialized())
+    assert table.end_offers(releases.OFFER_S) == [releases.LISTS + id for id in ("withdrawn", "abandoned")]
+    assert table.has_offer("repeated") and not table.has_offer("abandoned")
 
 
 def test_a_removed_app_keeps_its_number_while_it_drains() -> None:
