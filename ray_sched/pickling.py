@@ -25,6 +25,7 @@ import cloudpickle
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
+from ray_sched.serialization.lazy_annotations import with_readable_annotations
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]
@@ -310,6 +311,21 @@ def _reduce_missing(missing: object) -> Any:
 
 
 cloudpickle.CloudPickler.dispatch_table[type(dataclasses.MISSING)] = _reduce_missing
+
+
+def _reduce_despite_annotations(pickler: Any, obj: Any) -> Any:
+    """Reduce an object as cloudpickle does. It reads the annotations of a function, which may raise."""
+    try:
+        return _reduce_any(pickler, obj)
+    except Exception:
+        if type(obj) is not FunctionType or (readable := with_readable_annotations(obj)) is obj:
+            raise
+    return _reduce_any(pickler, readable)
+
+
+_reduce_any: Final = cloudpickle.Pickler.reducer_override
+if sys.version_info >= (3, 14):
+    cloudpickle.Pickler.reducer_override = _reduce_despite_annotations
 
 for _name in pathlib.__all__:  # Python 3.13 writes the name of a module that other versions do not have
     getattr(pathlib, _name).__module__ = "pathlib"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import math
 import threading
 import time
@@ -23,6 +22,7 @@ from ray_sched.client.uploads.registration import Snapshot
 from ray_sched.code.function_code import build_function
 from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError
+from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -67,7 +67,7 @@ class _Registration:
         self.function = function
         self._public_name = public_name
         self._num_replicas = num_replicas
-        self.signature = inspect.signature(function)
+        self.signature = read_signature(function)
         for parameter in self.signature.parameters.values():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise InvalidDagError(f"a DAG takes a fixed number of positional arguments, not {parameter}")

@@ -26,6 +26,7 @@ from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
 from ray_sched.pickling import by_value
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
+from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 
 if TYPE_CHECKING:
@@ -138,7 +139,9 @@ def header_for_schedule(
         )
     if needs.futures:
         raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
-    return with_handler(client, options.of_job).header(name)
+    header = with_handler(client, options.of_job).header(name)
+    header.note = options.note
+    return header
 
 
 class NameOfOthers:
@@ -456,11 +459,11 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             return ()
         given, name = args if self.is_plain else (None, *args), qualified_name(self.function)
         try:
-            signature = inspect.signature(self.function)
+            signature = read_signature(self.function)
             try:
                 bound = bind(name, signature, given, keywords)
             except TypeError:  # a decorator may take other arguments than the function that it wraps
-                bind(name, inspect.signature(self.function, follow_wrapped=False), given, keywords)
+                bind(name, read_signature(self.function, follow_wrapped=False), given, keywords)
                 return ()
         except ValueError:  # some builtin functions have no signature
             return ()

@@ -19,13 +19,24 @@ from contextlib import (
     aclosing,
 )
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any
+from typing import Any, TypeVar
 
 from ray_sched.code.served import Served
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import nesting
+from ray_sched.serialization.lazy_annotations import read_signature
 
 Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
+A = TypeVar("A", bound=Around)
+
+
+def outermost(around: A) -> A:
+    """Mark an `around` that must also enclose those that are added later, such as that of an app.
+
+    For example, a connection cannot be renewed inside a transaction. The context is then entered twice.
+    """
+    around.is_outermost = True  # type: ignore[attr-defined]
+    return around
 
 
 def with_around(function: Any, around: Around | None) -> Any:
@@ -37,6 +48,15 @@ def with_around(function: Any, around: Around | None) -> Any:
     _check(around)
     if isinstance(function, Served):
         return Served(with_around(function.__wrapped__, around), function.setup, function.settings)
+    outer = around if getattr(around, "is_outermost", False) else getattr(function, "ray_sched_outer", None)
+    wrapper = _within(function, around)
+    if outer is not None:
+        wrapper = wrapper if outer is around else _within(wrapper, outer)
+        wrapper.ray_sched_outer = outer
+    return wrapper
+
+
+def _within(function: Any, around: Around) -> Any:
     if inspect.iscoroutinefunction(function):
         wrapper = _of_coroutine(function, around)
     elif inspect.isasyncgenfunction(function):
@@ -57,7 +77,7 @@ def _check(around: Any) -> None:
     if inspect.iscoroutinefunction(around):
         raise BadMessageError("around is an async function: give one that returns a context manager")
     try:
-        inspect.signature(around).bind()
+        read_signature(around).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:

@@ -21,6 +21,7 @@ from ray_sched.core.catalog.function_settings import (
 )
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import nesting
+from ray_sched.serialization.lazy_annotations import read_signature
 
 SETUP_PAUSE_S: Final = 5.0
 """After an error in `setup`, calls get that error for this time. The next one runs `setup` again."""
@@ -75,7 +76,7 @@ class Served:
 
     @cached_property
     def _signature(self) -> inspect.Signature:
-        return inspect.signature(self.__wrapped__)
+        return read_signature(self.__wrapped__)
 
     @cached_property
     def _keywords(self) -> list[str]:
@@ -170,7 +171,7 @@ def _check_takes_batches(function: Callable[..., Any]) -> None:
     if _is_generator(function):
         raise BadMessageError("a generator cannot have batch_size: return a list with a result for each item")
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = read_signature(function).parameters.values()
     except ValueError:  # some built-in functions have no signature
         parameters = {}.values()
     if not parameters or any(each.kind in _VARIADIC for each in parameters):
@@ -190,7 +191,7 @@ def _check_setup(setup: Any) -> None:
             "setup is a generator, so its code would not run: give a function without yield"
         )
     try:
-        inspect.signature(setup).bind()
+        read_signature(setup).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:

@@ -43,6 +43,7 @@ from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
 from ray_sched.pickling import installed_variable
+from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
 
 MAX_BYTES: Final = 1 << 16
@@ -87,7 +88,7 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
         return function
     vars(call).update(getattr(function, "__dict__", {}) if isinstance(function, FunctionType) else {})
     with suppress(ValueError, TypeError):  # some functions have no signature
-        call.__signature__ = inspect.signature(function)  # type: ignore[attr-defined]
+        call.__signature__ = read_signature(function)  # type: ignore[attr-defined]
     return call
 
 

@@ -6,7 +6,6 @@ Functions without a library argument (`is_plain`) get and return tuples as they 
 
 from __future__ import annotations
 
-import inspect
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -16,6 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ray_sched.code.served import Served, results_of_batch
 from ray_sched.errors import BadMessageError
 from ray_sched.executor.process.forks import end_if_child
+from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
@@ -151,7 +151,7 @@ def _bad_arguments(
 ) -> BadArgumentsError | None:
     plain = getattr(function, "function", None) if is_plain(function) else None
     try:
-        signature = inspect.signature(plain or function)
+        signature = read_signature(plain or function)
     except ValueError:  # some built-in functions have none
         return None
     positional, named = _split(arguments, keywords)
