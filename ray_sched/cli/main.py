@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from ray_sched.cli import apps, job_commands, tokens
+from ray_sched.cli import apps, job_commands, schedule_commands, tokens
 from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
@@ -252,24 +252,8 @@ def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
         click.echo(line)
 
 
-for _command in (*apps.COMMANDS, tokens.token, *job_commands.COMMANDS):
+for _command in (*apps.COMMANDS, tokens.token, *job_commands.COMMANDS, *schedule_commands.COMMANDS):
     main.add_command(_command)
-
-
-@main.command()
-@host_option
-@keys_option
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each schedule.")
-def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
-    """List schedules. Times are local.
-
-    SKIPPED counts the times that made no job, because the job before had not ended.
-    """
-    from ray_sched.cli import job_lists
-
-    with connect_to(host, keys) as client:
-        for text in job_lists.of_schedules(client.schedules(), as_json):
-            click.echo(text)
 
 
 @main.command()

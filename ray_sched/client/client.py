@@ -19,7 +19,7 @@ from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import computing
-from ray_sched.client.jobs import Job, Jobs
+from ray_sched.client.jobs import Job
 from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
@@ -79,7 +79,7 @@ class OwnGroup(Protocol):
     def stop(self) -> None: ...
 
 
-class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
+class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     """Runs functions and DAGs on a cluster. `ray_sched.connect` returns it.
 
     It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`
@@ -337,7 +337,7 @@ class Client(FunctionMaker, Jobs, Deployments, concurrent.futures.Executor):
         check_consistency(consistency)
         message = build_function(function, name)
         self.register_message(message, timeout_s)
-        self._forget_options(name)
+        self._store_options(name, b"")
         self.calls.renewals.by_name[name] = partial(self.register_message, message)
         return RemoteFunction(self, name, consistency, function=function)
 

@@ -41,6 +41,8 @@ from ray_sched.client.uploads.function_maker import (
     BatchOptions,
     Decorator,
     FunctionOptions,
+    check_keywords,
+    unnamed_handler,
 )
 from ray_sched.client.uploads.registration import Registration, Snapshot, qualified_name
 from ray_sched.code import declarations, sources
@@ -90,50 +92,42 @@ _names: set[str | None] = set()
 """The names that this program has declared."""
 
 
-class _Settings(FunctionOptions, Changes, total=False):
-    """The options that `function` takes."""
-
-
-class _BatchSettings(BatchOptions, Changes, total=False):
-    """The options that `function` takes together with `batch_size`."""
-
-
 _OF_CODE: Final = ("batch_size", "batch_wait_s", "setup", "replicas")
 
 
 @overload
 def function(
-    function: Callable[..., AnyResult], /, **options: Unpack[_Settings]
+    function: Callable[..., AnyResult], /, **options: Unpack[FunctionOptions]
 ) -> RemoteFunction[..., Any]: ...
 
 
 @overload
 def function(
-    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[_Settings]
+    function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[FunctionOptions]
 ) -> RemoteFunction[P, R]: ...
 
 
 @overload
 def function(
-    function: Callable[P, Iterator[R] | AsyncIterator[R]], /, **options: Unpack[_Settings]
+    function: Callable[P, Iterator[R] | AsyncIterator[R]], /, **options: Unpack[FunctionOptions]
 ) -> RemoteFunction[P, list[R]]: ...
 
 
 @overload
-def function(function: Callable[P, R], /, **options: Unpack[_Settings]) -> RemoteFunction[P, R]: ...
+def function(function: Callable[P, R], /, **options: Unpack[FunctionOptions]) -> RemoteFunction[P, R]: ...
 
 
 @overload
-def function(**options: Unpack[_Settings]) -> Decorator: ...
+def function(**options: Unpack[FunctionOptions]) -> Decorator: ...
 
 
 @overload
-def function(*, batch_size: int, **options: Unpack[_BatchSettings]) -> BatchDecorator: ...
+def function(*, batch_size: int, **options: Unpack[BatchOptions]) -> BatchDecorator: ...
 
 
 @overload
 def function(
-    function: Callable[..., Any], /, *, batch_size: int, **options: Unpack[_BatchSettings]
+    function: Callable[..., Any], /, *, batch_size: int, **options: Unpack[BatchOptions]
 ) -> RemoteFunction[..., Any]: ...
 
 
@@ -145,7 +139,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
 
     Args:
         function: A Python function.
-        **options: Those of `Client.function`, and those of `RemoteFunction.options`.
+        **options: Those of `Client.function`, which include the options of calls.
 
     Raises:
         BadMessageError: The object is not a function, or a value is not allowed.
@@ -159,13 +153,11 @@ def function(function: Any = None, /, **options: Any) -> Any:
         send_mail.enqueue(17)
         ```
     """
-    known = dict.fromkeys([*_Settings.__annotations__, *_OF_CODE])
-    if unknown := options.keys() - known.keys():
-        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
+    check_keywords(options)
     of_code = {name: options.pop(name, None) for name in _OF_CODE}
     around = options.pop("around", None)
     changes: Any = {name: value for name, value in options.items() if name in Changes.__annotations__}
-    settings = {name: value for name, value in options.items() if name in FunctionOptions.__annotations__}
+    settings = {name: value for name, value in options.items() if name in ("name", "executor", "consistency")}
     handler = changes.get("on_failure")
     if callable(handler) and not isinstance(handler, RemoteFunction):
         handler = changes["on_failure"] = _declared_handler(handler)
@@ -179,10 +171,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
         if name is not None and isinstance(handler, RemoteFunction) and not _has_name(handler):
-            raise BadMessageError(
-                f"function {name!r} outlives this program, so its on_failure needs a name, too: define "
-                f"{handler.title!r} at the top of a module, or give it name="
-            )
+            raise unnamed_handler(name, handler.title)
         imported_at = time.time() if name in _names else max(_BEGAN_AT, _start_of(os.getpid()))
         _names.add(name)
         code = with_settings(with_around(decorated, around), **of_code)

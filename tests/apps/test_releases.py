@@ -216,6 +216,44 @@ def test_a_function_does_not_get_the_options_of_the_decorated_one_that_it_replac
     client.remove("replaced")
 
 
+def test_the_decorator_of_a_client_takes_the_options_of_calls(client: Client) -> None:
+    def third_attempt() -> int:
+        if (attempt := ray_sched.current_call().attempt) < 3:
+            raise ConnectionError
+        return attempt
+
+    assert client.function(retries=2, retry_delay_s=0.01)(third_attempt)().result() == 3
+    client.function(third_attempt, name="third", retries=2)
+    assert Options.of_function(client.kvs.get_bytes(f"{OF_FUNCTIONS}third") or b"").retries == 2
+    assert client.function("third", retries=2, retry_delay_s=0.01)().result() == 3
+    with pytest.raises(ray_sched.BadMessageError, match="its on_failure needs a name"):
+        client.function(third_attempt, name="third", on_failure=print)
+    with pytest.raises(TypeError, match=r"no option 'retry': use .*retries.*batch_size"):
+        client.function(retry=2)  # type: ignore[call-overload]
+    client.remove("third")
+
+
+def test_a_release_that_drops_the_function_of_a_schedule_says_so(
+    project: Project, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    deploy(client, 1)
+    listed = project.command("schedule", "often", "work.double", "* * * * * *", "--args", "[21]")
+    assert "often" in listed and "work.double" in listed
+    client.schedule("kept", "work.version", "@yearly")
+    eventually(lambda: client.schedules()[1].last_job)
+    assert client.future(client.schedules()[1].last_job).result() == 42
+    project.write({"work.py": TASKS.replace("def double", "def twice")})
+    deploy(client, 2)
+    client.remove("work")
+    assert [message for message in caplog.messages if "schedule" in message] == [
+        f"the schedule {name!r} will fail, because its function {gone} is gone: ray-sched unschedule {name}"
+        for name, gone in (("often", "work.double"), ("kept", "work.version"))
+    ]
+    assert project.command("unschedule", "often") == "often is removed.\n"
+    assert "there is no schedule 'often'" in project.failure("unschedule", "often")
+    client.unschedule("kept")
+
+
 def test_a_registered_function_can_be_removed(client: Client) -> None:
     client.function(abs, name="gone")
     by_name = ray_sched.RemoteFunction(client, "gone")

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import builtins
+import contextlib
 import logging
 import os
+import shlex
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Final
 
+from ray_sched.client.jobs import Jobs
 from ray_sched.client.peers.peer import Feature
-from ray_sched.client.session import Session
 from ray_sched.client.transport.replies import response_in
 from ray_sched.code import project
 from ray_sched.config.sizes import bytes_in
@@ -71,7 +73,7 @@ def release_in(message: AppRelease) -> Release:
     )
 
 
-class Deployments(Session):
+class Deployments(Jobs):
     """The base class of `Client` with the methods for apps."""
 
     def deploy(
@@ -163,8 +165,10 @@ class Deployments(Session):
             RefusedError: The function belongs to an app, or a DAG needs it.
         """
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
+        before = self._ask_for_apps(AppRequest(name=name), self._timeout_s)
         self._ask_for_apps(request, self._timeout_s)
         self.calls.renewals.by_name.pop(name, None)
+        self._warn_of_schedules(_functions_of(name, before) or {name})
 
     def apps(self) -> builtins.list[Release]:
         """Return the releases that the group keeps, by app and number."""
@@ -173,6 +177,7 @@ class Deployments(Session):
 
     def _release_of(self, request: AppRequest) -> Release:
         """Send a request that makes a release, and wait until that serves."""
+        before = _functions_of(request.name, self._ask_patiently(AppRequest(name=request.name)))
         found, note = self._ask_patiently(request), ""
         while True:
             release = next((each for each in found if each.request == request.id), None)
@@ -181,12 +186,23 @@ class Deployments(Session):
             if release.state == releases.FAILED:
                 raise DeployError(f"release {release.number} of {release.app} has failed:\n{release.error}")
             if release.state != releases.STARTING:
+                self._warn_of_schedules(before - {function.name for function in release.functions})
                 return release_in(release)
             if release.note not in ("", note):
                 note = release.note
                 log.warning("release %d of %s: %s", release.number, release.app, note)
             time.sleep(POLL_S)
             found = self._ask_patiently(AppRequest(name=request.name))
+
+    def _warn_of_schedules(self, removed: Set[str]) -> None:
+        """Log a warning for each schedule of these functions, which no longer exist."""
+        with contextlib.suppress(TimedOutError, NoResourcesError, NotRunningError):  # the change is made
+            for schedule in self.schedules() if removed else ():
+                if schedule.function in removed:
+                    log.warning(
+                        "the schedule %r will fail, because its function %s is gone: ray-sched unschedule %s",
+                        schedule.name, schedule.function, shlex.quote(schedule.name),
+                    )  # fmt: skip
 
     def _ask_patiently(self, request: AppRequest) -> builtins.list[AppRelease]:
         deadline = time.monotonic() + OUTAGE_S
@@ -208,6 +224,11 @@ class Deployments(Session):
         if reply[1]:
             response_in(reply, what)
         return [*parse(AppReleases, reply[0]).releases]
+
+
+def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:
+    serving = [each for each in found if each.app == app and each.state == AppRelease.SERVING]
+    return {function.name for each in serving for function in each.functions}
 
 
 def _limit(what: str, value: int | None) -> int:

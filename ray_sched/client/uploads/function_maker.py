@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
-from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
-from ray_sched.client.uploads.registration import Registration
+from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.around import Around, with_around
 from ray_sched.code.served import with_settings
+from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import BadMessageError
 from ray_sched.wire.codec import check_name
 
@@ -72,9 +74,8 @@ class BatchDecorator(Protocol):
     def __call__(self, function: Callable[..., Any], /) -> RemoteFunction[..., Any]: ...
 
 
-class FunctionOptions(TypedDict, total=False):
+class FunctionOptions(Changes, total=False):
     name: str | None
-    executor: str | None
     consistency: str
     setup: Callable[[], object] | None
     replicas: int | None
@@ -143,6 +144,7 @@ class FunctionMaker(Session):
         setup: Callable[[], object] | None = None,
         replicas: int | None = None,
         around: Around | None = None,
+        **options: Any,
     ) -> Any:
         """Return a remote function: calling it runs the function on an executor. Also a decorator.
 
@@ -158,6 +160,7 @@ class FunctionMaker(Session):
             replicas: How many executors keep a function with `setup` ready. Default: 1.
             around: A function that returns a context manager, within which
                 [each attempt](jobs.md#around-each-attempt) runs.
+            **options: The [options of its calls](options.md), such as `retries`.
 
         Raises:
             FunctionNotFoundError: No function of that name is registered.
@@ -174,10 +177,13 @@ class FunctionMaker(Session):
             ```
         """
         check_consistency(consistency)
+        check_keywords(options)
+        changes: Any = options
+        of_calls = DEFAULTS.changed(changes) if options else DEFAULTS
         if function is None:
             return partial(
                 self.function, name=name, executor=executor, consistency=consistency, batch_size=batch_size,
-                batch_wait_s=batch_wait_s, setup=setup, replicas=replicas, around=around,
+                batch_wait_s=batch_wait_s, setup=setup, replicas=replicas, around=around, **options,
             )  # fmt: skip
         if isinstance(function, RemoteFunction) and function.is_deployed(self):
             if name or batch_size or batch_wait_s or setup or replicas or around:
@@ -185,34 +191,57 @@ class FunctionMaker(Session):
                     f"function {function.title!r} is deployed: change its settings in its source file, and "
                     "deploy it again"
                 )
-            return function.of_client(self)
+            return function.of_client(self).options(**options) if options else function.of_client(self)
         if isinstance(function, RemoteFunction) and function.is_plain:
             function, executor = function.function, executor or function.executor
         if isinstance(function, RemoteFunction) and (batch_size or setup or around):
             function = function.name  # this program does not have its code
         function = with_settings(with_around(function, around), batch_size, batch_wait_s, setup, replicas)
-        options = DEFAULTS if executor is None else Options(executor=executor)
+        if executor is not None:
+            of_calls = replace(of_calls, executor=executor)
         if isinstance(function, str):
             check_name("a function", function)
             if function not in self.list(function):
                 raise not_registered(function)
-            return RemoteFunction(self, function, consistency, options=options)
+            return RemoteFunction(self, function, consistency, options=of_calls)
         registration = Registration(self, function, name, plain, kind=executor or "")
         if name is not None:
+            stored = self._for_callers_by_name(name, of_calls) if options else b""
             registration.register()
-            self._forget_options(name)
-        return RemoteFunction(self, registration, consistency, options=options)
+            self._store_options(name, stored)
+        return RemoteFunction(self, registration, consistency, options=of_calls)
 
     def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
         registration = Registration(self, function, None, plain, kind=options.executor or "")
         remote: RemoteFunction[..., Any] = RemoteFunction(self, registration, options=options)
         return remote(*args)
 
-    def _forget_options(self, name: str) -> None:
-        """Remove the options that a decorator has given the earlier function of this name."""
+    def _for_callers_by_name(self, name: str, options: Options) -> bytes:
+        """Return the serialized options of a function with a name. Raises BadMessageError."""
+        handler = options.on_failure
+        if callable(handler) and not (isinstance(handler, RemoteFunction) and not is_private(handler.name)):
+            raise unnamed_handler(name, getattr(handler, "title", None) or qualified_name(handler))
+        return options.message().SerializeToString()
+
+    def _store_options(self, name: str, options: bytes) -> None:
+        """Replace the options that a decorator has given the earlier function of this name."""
         if not self.peer.has(Feature.SETTINGS):  # the scheduler reads none
             return
         if self._connection.is_in_callback() or self._kvs.is_in_callback():  # these must not wait
-            self._kvs.put_bytes_future(OF_FUNCTIONS + name, b"")
-        elif self._kvs.get_bytes(OF_FUNCTIONS + name):
-            self._kvs.put_bytes(OF_FUNCTIONS + name, b"")
+            self._kvs.put_bytes_future(OF_FUNCTIONS + name, options)
+        elif options or self._kvs.get_bytes(OF_FUNCTIONS + name):
+            self._kvs.put_bytes(OF_FUNCTIONS + name, options)
+
+
+def check_keywords(keywords: Mapping[str, Any]) -> None:
+    """Raise TypeError for a keyword that the two decorators do not take."""
+    known = [*BatchOptions.__annotations__, "batch_size"]
+    if unknown := keywords.keys() - known:
+        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
+
+
+def unnamed_handler(function: str, handler: str) -> BadMessageError:
+    return BadMessageError(
+        f"function {function!r} outlives this program, so its on_failure needs a name, too: define "
+        f"{handler!r} with @ray_sched.function at the top of a module, or give it name="
+    )

@@ -1,0 +1,84 @@
+"""The commands `schedule`, `schedules` and `unschedule`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from ray_sched.cli.common import connect_to, host_option, keys_option
+from ray_sched.errors import RefusedError
+
+
+def _json_of(kind: type, example: str) -> Callable[[object, object, str | None], Any]:
+    def parse(context: object, option: object, text: str | None) -> Any:
+        try:
+            value = kind() if text is None else json.loads(text)
+        except ValueError:
+            value = None
+        if not isinstance(value, kind):
+            raise click.BadParameter(f"give JSON, such as '{example}'")
+        return value
+
+    return parse
+
+
+@click.command()
+@click.argument("name")
+@click.argument("function")
+@click.argument("cron")
+@click.option("--args", metavar="JSON", callback=_json_of(list, "[17]"), help="A list of arguments.")
+@click.option(
+    "--kwargs",
+    metavar="JSON",
+    callback=_json_of(dict, '{"order": 17}'),
+    help="Keyword arguments, by name.",
+)
+@click.option("--timezone", metavar="ZONE", default="UTC", show_default=True, help="The time zone of CRON.")
+@host_option
+@keys_option
+def schedule(name: str, function: str, cron: str, host: str | None, keys: Path | None, **rest: Any) -> None:
+    """Make a job at each time of a cron expression. This replaces the schedule NAME.
+
+    FUNCTION is the name of a deployed or registered function. Put CRON in quotes, as in "30 2 * * *".
+    """
+    from ray_sched.cli import job_lists
+
+    with connect_to(host, keys) as client:
+        client.schedule(name, function, cron, **rest)
+        for text in job_lists.of_schedules([each for each in client.schedules() if each.name == name], False):
+            click.echo(text)
+
+
+@click.command()
+@host_option
+@keys_option
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each schedule.")
+def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
+    """List schedules. Times are local.
+
+    SKIPPED counts the times that made no job, because the job before had not ended.
+    """
+    from ray_sched.cli import job_lists
+
+    with connect_to(host, keys) as client:
+        for text in job_lists.of_schedules(client.schedules(), as_json):
+            click.echo(text)
+
+
+@click.command()
+@click.argument("name")
+@host_option
+@keys_option
+def unschedule(name: str, host: str | None, keys: Path | None) -> None:
+    """Remove a schedule. The jobs that it has made go on."""
+    with connect_to(host, keys) as client:
+        if not client.unschedule(name):
+            raise RefusedError(f"there is no schedule {name!r}: `ray-sched schedules` lists all of them")
+    click.echo(f"{name} is removed.")
+
+
+COMMANDS: Final = schedule, schedules, unschedule
