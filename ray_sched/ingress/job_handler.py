@@ -27,6 +27,7 @@ from ray_sched.core.placement.rules import LimitSettings
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
+from ray_sched.observe.logs import fields
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
@@ -34,6 +35,7 @@ from ray_sched.wire.calls_pb2 import CallHeader
 from ray_sched.wire.codec import OK, Reply, check_names, check_texts, parse, refusal
 
 log = logging.getLogger(__name__)
+log_of_failures = logging.getLogger("ray_sched.jobs")
 
 LAZY_S: Final = 0.01
 AFTER_FAILURE_S: Final = 1.0
@@ -169,6 +171,8 @@ class JobHandler:
         waiters, self._committing, self.due_at = self._committing or [], None, -math.inf
         if error is None:
             self.ledger.on_committed(now)
+            if self.ledger.failed:
+                self._log_failures()
             held, self._at_gates = self._at_gates, []
             for number, message in held:
                 if number < self.ledger.number:
@@ -182,6 +186,15 @@ class JobHandler:
             waiters, self._waiters = waiters + self._waiters, []
         for waiter in waiters:
             waiter(error, now)
+
+    def _log_failures(self) -> None:
+        failed, self.ledger.failed = self.ledger.failed, []
+        for row in failed:
+            cause = row.error.partition(": ")[0]  # the rest may be the user's data
+            values = {"id": row.id, "function": row.function, "attempts": row.attempts, "error": cause}
+            if row.schedule:
+                values["schedule"] = row.schedule
+            log_of_failures.error("a job has failed", extra={**fields(**values), "cause": row.function})
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -88,6 +89,15 @@ def entry_logger(log: logging.Logger, level: int) -> Callable[[Entry], None] | N
     return log_entry
 
 
+def logger_of_jobs() -> logging.Logger:
+    """Return the logger for failed jobs. Its records are for the user's handlers, not for the group's log.
+
+    Django mails only the errors of loggers below `django` to its admins.
+    """
+    has_django = getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False)
+    return logging.getLogger("django.ray_sched_jobs" if has_django else "ray_sched_jobs")
+
+
 def configure(config: Config, role: str) -> None:
     """Write this package's log lines to stderr, in the configured format. For an actor's own process."""
     handler = logging.StreamHandler()
@@ -97,6 +107,8 @@ def configure(config: Config, role: str) -> None:
     own.handlers[:] = [handler]
     own.setLevel(config.log_level)
     own.propagate = False
+    for name in "ray_sched_jobs", "django.ray_sched_jobs":  # without any handler, Python would use stderr
+        logging.getLogger(name).handlers[:] = [logging.NullHandler()]
 
 
 class _Filter(logging.Filter):

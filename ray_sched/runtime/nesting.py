@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.errors import BadMessageError, NotRunningError
@@ -66,6 +66,8 @@ class Caller:
     """Reports the function's progress: see `Reports.work_done`."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
+    has_called: bool = False
+    """Whether it has made a call or asked for one, so that it may wait for calls."""
     polled_at: float = math.inf
     """When it first asked whether an open call is done, or last made room for one."""
 
@@ -93,6 +95,11 @@ def run(function: Caller, work: Callable[[], T]) -> T:
     finally:
         caller.reset(before)
         _running.remove(function)
+
+
+def work_for_no_function() -> None:
+    """Let the present context call and print as a program does, whichever function runs in this process."""
+    caller.set(Caller(-1, contextlib.nullcontext))
 
 
 @contextlib.contextmanager
@@ -151,7 +158,10 @@ def depth_of_calls() -> int:
             'if __name__ == "__main__":'
         )
     function = current()
-    return 0 if function is None else function.depth + 1
+    if function is None:
+        return 0
+    function.has_called = True
+    return function.depth + 1
 
 
 def program_of_calls() -> str:
@@ -181,6 +191,20 @@ def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
     function = current()
     return _NO_ROOM_NEEDED if function is None else function.make_room()
+
+
+@contextlib.contextmanager
+def keeping_executor() -> Iterator[None]:
+    """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
+    function = current()
+    if function is None or function.is_async:
+        yield
+        return
+    before = caller.set(replace(function, make_room=contextlib.nullcontext))
+    try:
+        yield
+    finally:
+        caller.reset(before)
 
 
 def waiting_for_reader() -> AbstractContextManager[None]:

@@ -54,6 +54,7 @@ class Target:
         """What was logged as an error. Mistakes of peers are warnings at most."""
         handler = logging.Handler(logging.ERROR)
         handler.emit = lambda record: self.errors.append(logging.Formatter().format(record)[-3000:])
+        handler.addFilter(lambda record: record.name != "ray_sched.jobs")  # a job may fail
         for name in ("ray_sched", "concurrent.futures"):  # the latter logs callbacks that fail
             logging.getLogger(name).addHandler(handler)
             self.stack.callback(logging.getLogger(name).removeHandler, handler)

@@ -246,7 +246,8 @@ def test_no_message_about_calls_costs_more_than_itself(caplog: pytest.LogCapture
                     action(fuzzed)
                     fuzzed.flush_and_check()
                 fuzzed.end_all_calls()
-                assert not [record for record in caplog.records if record.levelname == "ERROR"]
+                errors = [record for record in caplog.records if record.levelname == "ERROR"]
+                assert not [record for record in errors if record.name != "ray_sched.jobs"]  # a job may fail
             except BaseException:
                 print(f"FUZZ_SEED={seed}")
                 raise

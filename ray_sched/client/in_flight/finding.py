@@ -96,6 +96,7 @@ class Finder:
     def _deepen(self, name: str) -> None:
         """If a function gets the future of a call that it has not made, let that call count as nested."""
         if (function := nesting.current()) is not None:
+            function.has_called = True
             self._channel.deepen(name, function.depth + 1)
 
     def _own(self, name: str) -> Future[Any] | None:

@@ -94,6 +94,8 @@ class RunRequest:
     """How many attempts of the call the Ingress has seen fail."""
     types: Any = None
     """For an HTTP call: the `FunctionTypes` of the present function, if it has annotations."""
+    logged_error: BaseException | None = None
+    """An error of the function for which a framework has logged a record already."""
     is_started = False
     is_cancelled = False
     is_unread = False

@@ -87,6 +87,8 @@ class Ledger:
         """
         self.unconfirmed: set[Call] = set()
         """New calls that are refused if their commit fails."""
+        self.failed: list[Row] = []
+        """The jobs whose failures were committed. The caller takes them after `on_committed`."""
         self.stepped_at = 0.0
         """When the clock made its latest step, or this process began."""
         self._config = config
@@ -222,6 +224,8 @@ class Ledger:
                 continue
             if row.ended_at:
                 self._drop(call, now)
+                if row.is_job and row.state == states.FAILED:
+                    self.failed.append(row)
             elif row.is_shelved and not self._shelve(call, now):
                 self._far[call] = None
         self.gates = {address: number for address, number in self.gates.items() if number >= self.number}

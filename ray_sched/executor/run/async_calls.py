@@ -6,6 +6,8 @@
    the task's program. So tasks pause while a plain function of another program runs. Such a function starts
    only if it is known to be short. Otherwise the executor takes no further calls until its tasks have ended.
 4. A call is stopped by cancelling its task. The process ends only if the task does not.
+5. A plain function with a time limit may end the process, so it does not start beside tasks. The executor
+   takes no calls of its depth until its tasks have ended. A nested call does start if a task may wait for it.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ class AsyncCall:
     request: RunRequest
     state: ProcessState
     began: float
+    caller: nesting.Caller | None
     finish: Callable[[Any], None] | None
     """Takes the result, or a `Failed`. None when that is done."""
     task: asyncio.Task[Any] | None = None
@@ -87,7 +90,8 @@ class AsyncCalls:
         self._limit = limit
         self._on_change = on_change
         self._by_depth: Counter[int] = Counter()
-        self._is_closed = False
+        self._closed_below = 0
+        """Calls below this depth have no room until all tasks have ended."""
         self._loop: _Loop | None = None
         self._thread: threading.Thread | None = None
         self._changed = threading.Condition(lock)
@@ -102,7 +106,8 @@ class AsyncCalls:
     ) -> None:
         """Start a task. `finish` gets its result, or a `Failed`, with the lock."""
         loop, context = self._running_loop(), self._context()
-        call = AsyncCall(request, context[_state] or (None, {}), time.monotonic(), finish)
+        state, caller = context[_state] or (None, {}), context.get(nesting.caller)
+        call = AsyncCall(request, state, time.monotonic(), caller, finish)
         self.all[call] = None
         self.starting += 1
         self._count(request.header.depth, 1)
@@ -122,16 +127,32 @@ class AsyncCalls:
             done: concurrent.futures.Future[Any] = context.run(asyncio.run_coroutine_threadsafe, work, loop)
             return done.result()
 
-    def admits(self, function: str) -> bool:
-        """Return whether a plain function of the present program may start: see rule 3."""
-        programs = self._programs
-        if programs is None or self._load.usual_s(function) < SHORT_S:
-            return True
-        if all(programs.is_in(*call.state) for call in self.all):
-            return True
-        self._is_closed = True
+    def admits(self, request: RunRequest) -> bool:
+        """Return whether a plain function of the present program may start: see rules 3 and 5."""
+        depth, programs = request.header.depth, self._programs
+        if request.header.time_limit_s:
+            may_start = bool(depth) and self._may_wait_for_calls()
+        elif depth or programs is None or self._load.usual_s(request.function) < SHORT_S:
+            may_start = True
+        else:
+            may_start = all(programs.is_in(*call.state) for call in self.all)
+        if not may_start:
+            self._closed_below = max(self._closed_below, depth + 1)
+            self._count(0, 0)
+        return may_start
+
+    @property
+    def may_deadlock(self) -> bool:
+        """Whether a task may wait for a nested call that has no room here. Any thread may read it."""
+        return self._closed_below > 1 and self._may_wait_for_calls()
+
+    def admit_nested_calls(self) -> None:
+        self._closed_below = min(self._closed_below, 1)
         self._count(0, 0)
-        return False
+        self._on_change()
+
+    def _may_wait_for_calls(self) -> bool:
+        return any(call.caller is None or call.caller.has_called for call in self.all.copy())
 
     def stop(self, call: AsyncCall, error: StoppedError) -> None:
         """Answer a call with an error, and cancel its task."""
@@ -160,15 +181,17 @@ class AsyncCalls:
 
     def _count(self, depth: int, added: int) -> None:
         self._by_depth[depth] += added
-        self._is_closed &= bool(self.all)
+        if not self.all:
+            self._closed_below = 0
         full = [depth + 1 for depth, number in self._by_depth.items() if number >= self._limit]
-        self._load.async_depth = max(full, default=int(self._is_closed))
+        self._load.async_depth = max([*full, self._closed_below])
 
     def _context(self) -> contextvars.Context:
         context = contextvars.copy_context()
         context.run(_state.set, (None, {}) if self._programs is None else self._programs.state)
         if (function := nesting.current()) is not None:
-            context.run(nesting.caller.set, replace(function, make_room=self._refuse_blocking, is_async=True))
+            own = replace(function, make_room=self._refuse_blocking, is_async=True, has_called=False)
+            context.run(nesting.caller.set, own)
         return context
 
     def _refuse_blocking(self) -> AbstractContextManager[None]:

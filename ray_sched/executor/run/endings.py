@@ -39,11 +39,13 @@ from ray_sched.executor.run.calling import (
     unwrapped,
     within_limit,
 )
+from ray_sched.executor.run.failure_log import FailureLog, is_last_failure_of_job
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import Lattice, MultiCausal
 from ray_sched.kvs.objects import set_lattice
 from ray_sched.observe.logs import fields
-from ray_sched.runtime.remote_errors import kind_of, parts_of, place_of
+from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import kind_of, parts_of, place_of, title
 from ray_sched.serialization.values import (
     NOT_FOUND,
     dumps,
@@ -86,6 +88,7 @@ class Endings:
         remembered: int,
     ) -> None:
         self.runs = RunLog(remembered)
+        self.failure_log = FailureLog(unlocked)
         self.counts = {"calls": 0, "dag_runs": 0, "errors": 0}
         self._functions = functions
         self._reports = reports
@@ -303,8 +306,18 @@ class Endings:
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
             kind = pb.Outcome.FAILED
         self.counts["errors"] += 1
+        if is_last_failure_of_job(request, kind):
+            self._log_failure(request, error)
         short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()
         return pb.Outcome(kind=kind, value=value, error=short, function=request.function), (text, traceback)
+
+    def _log_failure(self, request: RunRequest, error: BaseException) -> None:
+        if isinstance(error, StoppedError):  # this is the I/O thread
+            stopped = TimeLimitError(f"function {title(request.function)!r} {error}")
+            self.failure_log.add(request, stopped.with_traceback(error.__traceback__), may_block=False)
+        else:
+            function = nesting.current()
+            self.failure_log.add(request, error, may_block=function is None or not function.is_async)
 
     def _raised(self, request: RunRequest, error: BaseException) -> tuple[str, str, bytes]:
         """Log an exception. Return its text, its traceback, and the error value."""

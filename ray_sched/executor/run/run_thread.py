@@ -511,6 +511,7 @@ class RunThread:
                 )
 
     def _leave(self) -> None:
+        self._parts.endings.failure_log.flush()
         self._parts.original_answers.finish_writes(self._parts.config.kvs.timeout_s)
         self._reports.wants_receipt = True
         self._reports.end_all(DIED)

@@ -151,7 +151,7 @@ class Runner:
 
     def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
         may_wait = not _runs_in_loop(request, function) and _may_wait(request)
-        return may_wait and not self._async_calls.admits(request.function)
+        return may_wait and not self._async_calls.admits(request)
 
     def _results_of_batch(
         self, run: Run, function: Callable[..., Any], library: object, prepared: list[Prepared]
@@ -285,6 +285,6 @@ def _runs_in_loop(request: RunRequest, function: Callable[..., Any]) -> bool:
 
 
 def _may_wait(request: RunRequest) -> bool:
-    """Return whether a request can go back to the queue, and no function waits for it."""
+    """Return whether a request can go back to the queue."""
     is_multiexec = isinstance(request, DagRequest) and request.is_multiexec
-    return not (is_multiexec or request.given or request.header.depth)
+    return not (is_multiexec or request.given)

@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import FOR_READER, ExecutorLoad
@@ -31,6 +31,7 @@ class RunningFunction:
     """When it started, in seconds of the monotonic clock."""
     ends_at: float
     """When its time limit is over."""
+    thread: int = field(default_factory=threading.get_ident)
     has_returned: bool = False
     """True while its result is being sent. The time limit does not apply to that."""
     waiting_threads: int = 0

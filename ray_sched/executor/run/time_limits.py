@@ -18,6 +18,7 @@ from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.calling import Failed, StoppedError
+from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
 from ray_sched.executor.run.run_thread import SEND_S, RunThread
 from ray_sched.executor.run.running import RunningFunction
@@ -49,6 +50,9 @@ class TimeLimits:
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
+        if parts.async_calls.may_deadlock:
+            with parts.lock:
+                parts.async_calls.admit_nested_calls()
         for call in parts.async_calls.all.copy():
             limit_s = call.request.header.time_limit_s
             if call.request.is_cancelled:
@@ -77,8 +81,9 @@ class TimeLimits:
             function.on_return()
             parts.reports.is_ending = True
             run_s = time.monotonic() - function.began
+            failed = Failed(error.with_traceback(traceback_of(function.thread)))
             for request in function.requests:
-                parts.endings.end(request, Failed(error), run_s, run_s)
+                parts.endings.end(request, failed, run_s, run_s)
             saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
             self._exit(function.function)
 
@@ -90,6 +95,7 @@ class TimeLimits:
         parts.reports.status()
         parts.original_answers.await_writes(parts.config.kvs.timeout_s)
         logger.warning("executor %s ends to stop function %s", parts.place, function)
+        parts.endings.failure_log.flush()
         parts.stopping.wait(SEND_S)
         self._exit_process()
 

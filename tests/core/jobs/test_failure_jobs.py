@@ -39,6 +39,27 @@ def test_only_the_last_failure_makes_a_job_and_in_the_same_commit(head: Head) ->
     assert (record.error, record.traceback) == ("ValueError: no", "line 17")
 
 
+def test_the_log_of_the_group_has_each_failed_job_without_the_text_of_its_error(
+    head: Head, caplog: pytest.LogCaptureFixture
+) -> None:
+    head.submit("done")
+    head.finish()
+    head.submit("plain", detached=False, key="k")
+    head.fail()
+    head.submit("raised", retries=1)
+    head.fail()
+    head.later(1)
+    head.fail()
+    head.submit("crashed")
+    head.lose_power()
+    head.later(1)
+    logged = [vars(record)["fields"] for record in caplog.records if record.levelname == "ERROR"]
+    assert [(each["id"], each["attempts"], each["error"]) for each in logged] == [
+        ("raised", 2, "ValueError"),
+        ("crashed", 1, "the group ended while this call ran"),
+    ]
+
+
 def test_success_a_cancel_and_a_plain_call_make_none(head: Head) -> None:
     head.submit("done", on_failure=ALERT)
     head.finish()
