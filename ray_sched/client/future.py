@@ -118,6 +118,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     # Few futures need lists for these, and each object makes garbage collection slower.
     _done_callbacks: Any = ()
     _waiting: Any = ()
+    _state, _result, _exception = PENDING, None, None
+    _outcome: tuple[Any, BaseException | None] | None = None
+    """The result as an object, or the function's error."""
     locks: frozenset[str] = frozenset()
     """Not for users: the locks that the call needs, and that its caller has."""
     stays_open: Callable[[str], bool]
@@ -148,7 +151,6 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         # As the standard library's constructor, but with a smaller condition.
         condition: Any = _Condition()
         self._condition, condition.waiting = condition, None
-        self._state, self._result, self._exception = PENDING, None, None
         self._receive_until = receive_until
         self._cancel = cancel
         self._is_running = is_running
@@ -161,8 +163,6 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """The call's id."""
         self.key = key
         """The store key at which the result is stored; None if it is sent to this client."""
-        self._outcome: tuple[Any, BaseException | None] | None = None
-        """The result as an object, or the function's error."""
 
     @property
     def _waiters(self) -> Any:  # type: ignore[override]
@@ -389,10 +389,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def _wait(self, timeout: float | None) -> BaseException | None:
         """Wait until the call has ended. Return its error if it ended without a result."""
-        if self._state == FINISHED:
-            return self._exception
-        if self.has_ended():
-            return super().exception()
+        if self._state in _ENDED:
+            return self._exception if self._state == FINISHED else super().exception()
         if self.locks:
             self.check_wait()
         until = None if timeout is None else time.monotonic() + timeout
@@ -420,7 +418,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def outcome(self, timeout: float | None = None) -> tuple[Any, BaseException | None]:
         """Return the result and None, or None and the error. Waits and raises as `exception` does."""
         if self._outcome is None:
-            error = self._exception if self._state == FINISHED else self._wait(timeout)
+            error = self._wait(timeout)
             try:
                 self._outcome = self._decode(self._received()) if error is None else (None, error)
             except (KeyMissingError, NotRunningError) as missing:  # the store does not have it
@@ -431,9 +429,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def _decode(self, received: bytes | Lattice | Content) -> tuple[Any, BaseException | None]:
         try:
-            if isinstance(received, Content):
-                return from_content(received), None
             if not isinstance(received, bytes):
+                if isinstance(received, Content):
+                    return from_content(received), None
                 if isinstance(received, (SetLattice, OrderedSetLattice)):
                     return object_in(received), None
                 received = payload_of(received)

@@ -16,6 +16,7 @@ import sysconfig
 from collections.abc import Callable, Iterable
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
+from operator import attrgetter, is_
 from types import ModuleType
 from typing import Any, Final
 
@@ -28,8 +29,9 @@ _is_package_folder: Final = re.compile(r"[/\\](site|dist)-packages([/\\]|$)|\.(e
 MOST_FILES: Final = 20_000
 _checked: set[str] = {"ray_sched", "__main__", "__mp_main__"}
 """The top-level modules that `find` has looked at."""
-_own: list[tuple[str, ModuleType, Any]] = []
-"""The program's loaded modules, with the specs from which they were loaded."""
+_own: tuple[list[str], list[ModuleType], list[Any]] = [], [], []
+"""The program's loaded modules: their names, the modules, and the specs from which they were loaded."""
+_spec_of: Final = attrgetter("__spec__")
 _count = -1
 """How many modules there were."""
 _version = 0
@@ -53,14 +55,12 @@ def tops() -> list[str]:
 
 def find() -> int:
     """Look for modules that were loaded or reloaded. Return a number that changes if there are any."""
-    global _count, _version
-    if len(sys.modules) == _count:  # nearly always: calls are frequent
-        loaded_as = sys.modules.get
-        for name, module, spec in _own:
-            if module.__spec__ is not spec or loaded_as(name) is not module:
-                break
-        else:
-            return _version
+    global _count, _own, _version
+    names, modules, specs = _own
+    # Each call runs this, and a project may have hundreds of modules. So there is no loop in Python.
+    is_each_loaded = len(sys.modules) == _count and [*map(sys.modules.get, names)] == modules
+    if is_each_loaded and all(map(is_, map(_spec_of, modules), specs)):
+        return _version
     _count = len(sys.modules)
     loaded = list(sys.modules.items())
     for name, module in loaded:
@@ -69,13 +69,13 @@ def find() -> int:
             if isinstance(module, ModuleType) and (place := place_of(module)) and not is_installed(place):
                 add(module)
                 _found.add(name)
-    before = _own.copy()
-    _own[:] = [
-        (name, module, getattr(module, "__spec__", None))
+    own = {
+        name: module
         for name, module in loaded
         if name != "__main__" and is_own(name) and isinstance(module, ModuleType)
-    ]
-    if [id(spec) for *_, spec in _own] != [id(spec) for *_, spec in before]:  # equal specs can be new ones
+    }
+    _own = [*own], [*own.values()], [getattr(module, "__spec__", None) for module in own.values()]
+    if [*map(id, _own[2])] != [*map(id, specs)]:  # equal specs can be new ones
         _version += 1
     return _version
 

@@ -10,7 +10,6 @@ A program slows down while the scheduler has not accepted `MAX_UNACCEPTED` of it
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -35,6 +34,10 @@ MAX_UNACCEPTED: Final = 10_000
 SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
+_id: Final = attrgetter("future.id")
+_arguments: Final = attrgetter("sent_arguments")
+_inputs: Final = attrgetter("inputs")
+_ALL_ACCEPTED: Final = [OK.body]
 
 
 class Batches:
@@ -58,37 +61,44 @@ class Batches:
         self._bytes = 0
         self._called_at = 0.0
         self._has_timer = False
-        self._unaccepted = 0
-        self._replied = threading.Condition(threading.Lock())
+        self._unaccepted: set[OpenCall] = set()
+        """The calls whose messages have no reply yet."""
+        self._has_room = threading.Event()
         self._is_for_server = is_for_server
 
     def wait_for_room(self) -> None:
         """Slow this thread down while the scheduler is behind. Callbacks and event loops must not block."""
-        if self._unaccepted < MAX_UNACCEPTED:
+        if len(self._unaccepted) < MAX_UNACCEPTED:
             return
         if not self._connection.is_in_callback() and asyncio._get_running_loop() is None:
-            with self._replied:
-                self._replied.wait_for(lambda: self._unaccepted < MAX_UNACCEPTED, SLOWED_S)
+            self._has_room.clear()
+            if len(self._unaccepted) >= MAX_UNACCEPTED:
+                self._has_room.wait(SLOWED_S)
 
     def add(self, call: OpenCall, in_flight: int) -> None:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
         is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
         has_company = in_flight > 1 if self._is_for_server else in_flight > ALONE and is_close
-        size = len(call.sent_arguments)
         with self._lock:
-            calls = self._calls
-            if calls and (size >= BATCH_BYTES or call.timeout_s != calls[0].timeout_s):
-                self.send()
-            if not self._calls and (not has_company or size >= BATCH_BYTES):
+            if has_company or self._calls:
+                self._collect(call, has_company)
+            else:
                 self._submit([call])
-                return
-            calls = self._calls
-            self._bytes += size if calls and calls[-1].header is call.header else size + len(call.header)
-            calls.append(call)
-            if not has_company or len(calls) >= BATCH_CALLS or self._bytes >= BATCH_BYTES:
-                self.send()
-            elif len(calls) == 1:
-                self._plan()
+
+    def _collect(self, call: OpenCall, has_company: bool) -> None:
+        size, calls = len(call.sent_arguments), self._calls
+        if calls and (size >= BATCH_BYTES or call.timeout_s != calls[0].timeout_s):
+            self.send()
+        calls = self._calls
+        if not calls and (not has_company or size >= BATCH_BYTES):
+            self._submit([call])
+            return
+        self._bytes += size if calls and calls[-1].header is call.header else size + len(call.header)
+        calls.append(call)
+        if not has_company or len(calls) >= BATCH_CALLS or self._bytes >= BATCH_BYTES:
+            self.send()
+        elif len(calls) == 1:
+            self._plan()
 
     def add_many(self, calls: list[OpenCall]) -> None:
         """Send calls with small arguments now. Raises NotRunningError."""
@@ -112,7 +122,7 @@ class Batches:
                 failure = error
             finally:  # only now: another thread must not find the list empty, and overtake them
                 self._calls, self._bytes = [], 0
-        self._on_reply(calls, [call.future.id for call in calls], failure)
+        self._on_reply(calls, [*map(_id, calls)], failure)
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
@@ -121,10 +131,10 @@ class Batches:
             batch.inputs.add(ids=call.inputs, aliases=call.aliases)
         what = f"call {call.future.what}"
         self._request(
-            [batch],
+            pb.Submit(batches=[batch]),
             call.timeout_s,
             what,
-            lambda reply: on_reply(next(iter(_refusals(reply).values()), reply)),
+            lambda reply: on_reply(next(iter(_verdicts(reply)[0].values()), reply)),
         )
 
     def replace_arguments(
@@ -134,7 +144,7 @@ class Batches:
         self.send()
         batch = pb.Batch(header=large.header, ids=[large.id], arguments=[large.message], replaces=True)
         what = f"send the arguments of {large.what}"
-        self._request([batch], large.timeout_s, what, partial(_refusal_to, on_reply))
+        self._request(pb.Submit(batches=[batch]), large.timeout_s, what, partial(_refusal_to, on_reply))
 
     def _plan(self) -> None:
         if (loop := asyncio._get_running_loop()) is not None:
@@ -148,42 +158,37 @@ class Batches:
         self.send()
 
     def _submit(self, calls: list[OpenCall]) -> None:
-        batches, all_ids = [], []
+        message, first = pb.Submit(), calls[0]
         for header, group in groupby(calls, _header):
-            batch = [*group]
-            ids, arguments = [call.future.id for call in batch], [call.sent_arguments for call in batch]
-            batches.append(pb.Batch(header=header, ids=ids, arguments=arguments))
-            if any([call.inputs for call in batch]):
-                batches[-1].inputs.extend(
-                    [pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in batch]
-                )
-            all_ids += ids
-        what = f"call {calls[0].future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
-        self._request(batches, calls[0].timeout_s, what, partial(self._on_submitted, calls, all_ids))
-        with self._replied:
-            self._unaccepted += len(calls)
-
-    def _on_submitted(
-        self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError
-    ) -> None:
-        with self._replied:
-            self._unaccepted -= len(calls)
-            self._replied.notify_all()
-        self._on_reply(calls, ids, reply)
+            alike = [*group]
+            batch = message.batches.add(header=header, ids=map(_id, alike), arguments=map(_arguments, alike))
+            if any(map(_inputs, alike)):
+                batch.inputs.extend([pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in alike])
+        what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
+        self._unaccepted.update(calls)
+        try:
+            self._request(message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_id, calls)]))
+        except BaseException:
+            self._unaccepted.difference_update(calls)
+            raise
 
     def _request(
         self,
-        batches: list[pb.Batch],
+        message: pb.Submit,
         timeout_s: float,
         what: str,
         on_reply: Callable[[list[bytes] | RaySchedError], None],
     ) -> None:
-        body = pb.Submit(batches=batches).SerializeToString()
+        body = message.SerializeToString()
         timeout_s += len(body) // SLOWEST_BYTES_PER_S
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:
-        refusals, joined = _refusals(reply), _joined(reply)
+        was_full = len(self._unaccepted) >= MAX_UNACCEPTED
+        self._unaccepted.difference_update(calls)
+        if was_full and len(self._unaccepted) < MAX_UNACCEPTED:
+            self._has_room.set()
+        refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
         for call, id in zip(calls, ids, strict=True):
             if call.future.id != id:  # its error came first, and it is made again with another id
                 continue
@@ -195,31 +200,27 @@ class Batches:
                     call.joined = joined.get(id, "")
 
 
-def _refusals(reply: list[bytes] | RaySchedError) -> dict[str, list[bytes] | RaySchedError]:
-    """Return the reply for each refused call by its id, or for all calls by ""."""
+_Verdicts = tuple[Mapping[str, "list[bytes] | RaySchedError"], Mapping[str, str]]
+"""The reply for each refused call by its id, or for all calls by ""; and the call that each has joined."""
+_NO_VERDICTS: Final[_Verdicts] = {}, {}
+
+
+def _verdicts(reply: list[bytes] | RaySchedError) -> _Verdicts:
     if isinstance(reply, RaySchedError):
-        return {"": reply}
-    if reply[0] == OK.body:
-        return {}
+        return {"": reply}, {}
     try:
         response = parse(cb.GenericResponse, reply[0])
     except BadMessageError as error:
-        return {"": error}
+        return {"": error}, {}
     if not response.success:
-        return {"": reply}
+        return {"": reply}, {}
     refused = zip(response.refused, response.reasons, strict=True)
-    return {each.response_id: [each.SerializeToString(), reason.encode()] for each, reason in refused}
-
-
-def _joined(reply: list[bytes] | RaySchedError) -> Mapping[str, str]:
-    if not isinstance(reply, RaySchedError) and reply[0] != OK.body:
-        with contextlib.suppress(BadMessageError):  # `_refusals` reports it
-            return parse(cb.GenericResponse, reply[0]).joined
-    return {}
+    refusals = {each.response_id: [each.SerializeToString(), reason.encode()] for each, reason in refused}
+    return refusals, response.joined
 
 
 def _refusal_to(
     on_refused: Callable[[list[bytes] | RaySchedError], None], reply: list[bytes] | RaySchedError
 ) -> None:
-    for refusal in _refusals(reply).values():
+    for refusal in _verdicts(reply)[0].values():
         on_refused(refusal)

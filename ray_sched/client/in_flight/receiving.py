@@ -82,10 +82,10 @@ class AnswerReader:
         self._channel.answers.on_taken()
 
     def _on_results(self, results: deque[tuple[str, bytes]]) -> None:
-        table, sent = self._table, self._table.sent
+        table = self._table
         while results:
             id, answer = results[0]
-            if (call := sent.get(id)) is None or answer.startswith(blocks.PREFIX):
+            if (call := table.sent.get(id)) is None or answer.startswith(blocks.PREFIX):
                 of_items = self._on_answer_without_call(id, answer)
                 results.popleft()
                 results.extendleft(reversed(of_items))
@@ -99,7 +99,7 @@ class AnswerReader:
                 table.fail(call, error)
             except BaseException:
                 if call.is_own and not call.future.has_ended():  # it may have been removed already
-                    table.unfinished[call.future] = sent[id] = call
+                    table.unfinished[call.future] = table.sent[id] = call
                 raise
             results.popleft()
 

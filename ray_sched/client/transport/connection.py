@@ -20,17 +20,18 @@ import logging
 import math
 import os
 import select
+import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 import zmq
 
 from ray_sched.blobs.shared_memory import is_near
-from ray_sched.client.transport.deadlines import Deadlines
+from ray_sched.client.transport.deadlines import PRECISION_S, Deadlines
 from ray_sched.client.transport.link import Link
 from ray_sched.client.transport.port_sockets import (
     LocalPortSocket,
@@ -61,6 +62,9 @@ RESEND_S: Final = 0.01
 
 OnReply = Callable[["list[bytes] | RaySchedError"], None]
 """Is called with the parts of a reply, or with the reason why there is none."""
+_Callback = tuple[Callable[..., None], tuple[Any, ...]]
+"""A function, and its arguments."""
+_on_reply_of: Final = attrgetter("on_reply")
 
 
 class _Request(NamedTuple):
@@ -122,13 +126,13 @@ class Connection:
         self._ports: dict[int, PortSocket] = {}
         self._local: LocalPortSocket
         """Set if calls take a local channel."""
-        self._has_unsent = False
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         """A heap of (time, number, function to call)."""
         self._deadlines = Deadlines(self._requests)
         """Time-outs may be up to `IDLE_S` late."""
+        self._checks_deadlines_at = 0.0
         self._next_due = self._sleeps_until = math.inf
         """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
         self._closed = False
@@ -197,10 +201,11 @@ class Connection:
             to = self._ports.get(port) or self._connect(port)
             if to.unsent or not to.send(frames):
                 to.unsent[number] = frames
-                self._has_unsent = True
-            if to.unsent or timeout_s < IDLE_S or to.has_reply():
-                to.check()
-                self._wake.wake()
+                self._next_due = 0.0
+            elif timeout_s >= IDLE_S and not to.has_reply():
+                return
+            to.check()
+            self._wake.wake()
 
     def request(
         self, port: int, parts: list[bytes], what: str, timeout_s: float, *, attempts: int = 1
@@ -243,7 +248,7 @@ class Connection:
             return bool(concurrent.futures.wait([replied], None if timeout_s == math.inf else timeout_s).done)
         until = time.monotonic() + timeout_s
         while not replied.done() and (now := time.monotonic()) < until:  # no other thread receives
-            self._receive(min(until, now + STANDBY_SLEEP_S))
+            self._receive(min(until - now, STANDBY_SLEEP_S))
         return replied.done()
 
     def receive_from_store(self, on_answer: Callable[[bytes, bytes], None]) -> tuple[str, str]:
@@ -273,6 +278,7 @@ class Connection:
         with self._lock:
             if not self._closed:
                 heapq.heappush(self._timers, (due, next(self._numbers), function))
+                self._next_due = min(self._next_due, due)
                 self._wake.wake()
 
     # --- receiving ---
@@ -294,7 +300,7 @@ class Connection:
 
     def receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
         """Receive until `is_done()`, or until the time is over. Return at once if another thread receives."""
-        if self.is_in_callback():
+        if self._thread_state.is_in_callback:
             raise RaySchedError(
                 "a callback of a future must not wait for another future, because its thread receives the "
                 "results: add a callback to the other one, too, or wait in a thread of your own"
@@ -305,8 +311,8 @@ class Connection:
         try:
             own_epoll.modify(self._epoll_fd, 0)
             until = math.inf if timeout_s is None else time.monotonic() + timeout_s
-            while not is_done() and not self._closed and (now := time.monotonic()) < until:
-                self._receive(min(until, now + IDLE_S))
+            while not is_done() and not self._closed and (left_s := until - time.monotonic()) > 0:
+                self._receive(left_s)
         except (OSError, ValueError, zmq.ZMQError):  # another thread may have closed the sockets
             if not self._closed:
                 raise
@@ -355,7 +361,7 @@ class Connection:
                 now = time.monotonic()
                 self._sleeps_until = min(now + IDLE_S, self._next_due)
                 if self._own_epoll is None:
-                    self._receive(self._sleeps_until)
+                    self._receive(IDLE_S)
                     continue
                 shortest_s = STANDBY_SLEEP_S if self._reader_lock.locked() else 0.0
                 self._own_epoll.poll(
@@ -373,110 +379,110 @@ class Connection:
         finally:
             self._end()
 
-    def _receive(self, until: float) -> None:
-        """Wait for messages and timers until this time at the latest, and handle them."""
-        polled = self._readiness.poll(max(0.0, min(until, self._next_due) - time.monotonic()))
-        now = time.monotonic()
-        messages: list[list[bytes]] = []
-        replies: list[tuple[_Request, list[bytes]]] = []
+    def _receive(self, wait_s: float) -> None:
+        """Wait for messages and timers for this time at most, and handle them."""
+        polled = self._readiness.poll(max(0.0, min(wait_s, IDLE_S, self._next_due - time.monotonic())))
+        due: list[_Callback] = []
         with self._lock:
-            self._next_due = math.inf
-            if self._has_unsent:
-                self._send_unsent()
+            now = time.monotonic()
             for socket in self._readiness.take(polled)[0]:
-                if type(socket) is LocalChannel:
-                    self._local.take(messages)
-                elif take_messages(socket, messages):
-                    self._readiness.check(socket)
-            if self._link is not None and messages:
-                messages = self._link.take(messages)
-                self._readiness.check(self._link.socket)  # it may have sent something
-            for message in messages:
-                if len(message) == 2:
-                    self._results_read.append(message)
-                else:
-                    replies += self._requests_of(message, now)
-            due = self._take_due(now)
+                for message in self._local.take(socket) if type(socket) is LocalChannel else self._take(socket):
+                    if len(message) == 2:
+                        self._results_read.append(message)
+                    else:
+                        due += self._replies_in(message, now)
+            if now >= self._next_due or now >= self._checks_deadlines_at:
+                due += self._take_due(now)
         state = self._thread_state
         is_nested, state.is_in_callback = state.is_in_callback, True
         try:
-            if replies or due:
-                self._run_callbacks(replies, due)
+            for callback, arguments in due:
+                try:
+                    callback(*arguments)
+                except BaseException as error:
+                    self._on_failed_callback(error)
             if not is_nested:  # a callback that waits for a reply gets no results
                 self._deliver_results()
         finally:
             state.is_in_callback = is_nested
 
+    def _take(self, socket: Socket) -> list[list[bytes]]:
+        messages = take_messages(socket, self._readiness)
+        if self._link is None or not messages:
+            return messages
+        self._readiness.check(self._link.socket)  # it may send something
+        return self._link.take(messages)
+
     def _deliver_results(self) -> None:
         """Pass the results to the subscribers, in order. Only one thread at a time does so."""
-        while self._results_read and self._delivering.acquire(blocking=False):
+        results = self._results_read
+        while results and self._delivering.acquire(False):
             try:
-                while self._results_read:
-                    kind, body = self._results_read.popleft()
-                    for subscriber in self._subscribers:
-                        self._run_callback(subscriber.on_message, kind.decode(errors="replace"), body)
+                while results:
+                    kind, body = results.popleft()
+                    for on_message, _ in self._subscribers:
+                        try:
+                            on_message(kind.decode(errors="replace"), body)
+                        except BaseException as error:
+                            self._on_failed_callback(error)
             finally:
                 self._delivering.release()
 
-    def _run_callbacks(
-        self, replies: list[tuple[_Request, list[bytes]]], due: list[Callable[[], None]]
-    ) -> None:
-        for request, parts in replies:
-            is_valid = len(parts) in (1, 2)
-            self._run_callback(
-                request.on_reply, parts if is_valid else BadMessageError(f"a reply of {len(parts)} parts")
-            )
-        for function in due:
-            self._run_callback(function)
-
-    def _send_unsent(self) -> None:
-        blocked: set[PortSocket] = set()
-        if (calls := self._ports.get(FUNCTION_CALL)) is not None and calls.is_replaced():
-            self._connect_over_tcp(FUNCTION_CALL).unsent = calls.unsent
+    def _send_unsent(self) -> bool:
+        """Send the requests that wait for a connection. Return whether some are left."""
         waiting = [port for port in self._ports.values() if port.unsent]
+        if waiting and (calls := self._ports.get(FUNCTION_CALL)) is not None and calls.is_replaced():
+            self._connect_over_tcp(FUNCTION_CALL).unsent = calls.unsent
+            waiting = [port for port in self._ports.values() if port.unsent]
+        blocked: set[PortSocket] = set()
         while waiting:  # one request of each port at a time: they may share a connection
             for port in waiting:
                 if port.send(next(iter(port.unsent.values()))):
                     port.unsent.popitem(last=False)
                     port.check()
                 else:
-                    self._next_due = time.monotonic() + RESEND_S
                     blocked.add(port)
             waiting = [port for port in waiting if port.unsent and port not in blocked]
-        self._has_unsent = bool(blocked)
+        return bool(blocked)
 
-    def _requests_of(self, reply: list[bytes], now: float) -> list[tuple[_Request, list[bytes]]]:
-        """Return the requests that a message answers and that have not timed out, each with its reply."""
-        if reply[0] == WORKING:
+    def _replies_in(self, message: list[bytes], now: float) -> Iterable[_Callback]:
+        """Return the callbacks of the requests that a message answers, and that have not timed out."""
+        if message[0] == WORKING:
             self._deadlines.on_heard(0, now)
-            return []
-        raw, parts = (reply[-1], [OK.body]) if reply[0] == ACCEPTED else (reply[0], reply[2:])
-        size = len(ACCEPTED)
-        numbers = [int.from_bytes(raw[at : at + size], "little") for at in range(0, len(raw), size)]
-        requests = [self._requests.pop(number, None) for number in numbers]
+            return ()
+        raw, parts = (message[-1], [OK.body]) if message[0] == ACCEPTED else (message[0], message[2:])
+        reply = parts if len(parts) in (1, 2) else BadMessageError(f"a reply of {len(parts)} parts")
+        numbers = struct.unpack_from(f"<{len(raw) // len(ACCEPTED)}Q", raw)
+        requests = [*filter(None, map(self._requests.pop, numbers, itertools.repeat(None)))]
         if numbers:
             self._deadlines.on_heard(numbers[0], now)
-        return [(request, parts) for request in requests if request is not None]
+        return zip(map(_on_reply_of, requests), itertools.repeat((reply,)))
 
-    def _take_due(self, now: float) -> list[Callable[[], None]]:
-        """Return the functions of timers and time-outs that are due."""
-        due: list[Callable[[], None]] = []
+    def _take_due(self, now: float) -> list[_Callback]:
+        """Send what waits for a connection, and return the callbacks of the due timers and time-outs."""
+        self._next_due = now + RESEND_S if self._send_unsent() else math.inf
+        due: list[_Callback] = []
         while self._timers and self._timers[0][0] <= now:
-            due.append(heapq.heappop(self._timers)[2])
+            due.append((heapq.heappop(self._timers)[2], ()))
         if self._timers:
             self._next_due = min(self._next_due, self._timers[0][0])
         # While messages are unread, the replies may be among them: this process was busy, not the scheduler.
-        if not self._readiness.unread:
-            due += [partial(self._time_out, number) for number in self._deadlines.take_expired(now)]
+        if now >= self._checks_deadlines_at and not self._readiness.unread:
+            self._checks_deadlines_at = now + PRECISION_S
+            due += [(self._time_out, (number,)) for number in self._deadlines.take_expired(now)]
         return due
 
     def _run_callback(self, callback: Callable[..., None], *args: object) -> None:
         try:
             callback(*args)
-        except BaseException as error:  # other messages are not affected
-            if not isinstance(error, Exception) and threading.current_thread() is not self._thread:
-                raise
-            log.exception("a client's callback failed")
+        except BaseException as error:
+            self._on_failed_callback(error)
+
+    def _on_failed_callback(self, error: BaseException) -> None:
+        """Log an error, so that other messages are not affected. A program's own thread gets Ctrl-C."""
+        if not isinstance(error, Exception) and threading.current_thread() is not self._thread:
+            raise error
+        log.error("a client's callback failed", exc_info=error)
 
     def _time_out(self, number: int) -> None:
         with self._lock:

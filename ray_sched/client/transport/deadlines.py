@@ -10,14 +10,13 @@ A reply to a later request is no such sign. So a request that was lost in a rest
 
 from __future__ import annotations
 
-import heapq
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from typing import Final, Protocol
 
 PRECISION_S: Final = 0.05
-"""Signs of life within this time count as one."""
+"""Signs of life within this time count as one, and deadlines need to be checked only this often."""
 
 
 class _Timed(Protocol):
@@ -33,12 +32,13 @@ class Deadlines:
 
     def __init__(self, requests: Mapping[int, _Timed]) -> None:
         self._requests = requests
-        self._heap: list[tuple[float, int]] = []
+        self._deadlines: dict[int, float] = {}
+        """By number. Those of answered requests stay until the next `take_expired`."""
         self._heard: list[tuple[int, float]] = []
         """The first request for which a sign of life counts, and its time. Both ascend."""
 
     def add(self, number: int, deadline: float) -> None:
-        heapq.heappush(self._heap, (deadline, number))
+        self._deadlines[number] = deadline
 
     def on_heard(self, first: int, now: float) -> None:
         """Note a sign of life for the requests from the number `first` on."""
@@ -52,15 +52,14 @@ class Deadlines:
 
     def take_expired(self, now: float) -> Iterator[int]:
         """Yield the numbers of the requests whose time is over."""
-        heap = self._heap
-        while heap and (heap[0][0] <= now or heap[0][1] not in self._requests):
-            number = heapq.heappop(heap)[1]
-            if (request := self._requests.get(number)) is None:
-                continue
+        known = self._deadlines
+        self._deadlines = {number: known[number] for number in self._requests if number in known}
+        for number in [number for number, deadline in self._deadlines.items() if deadline <= now]:
             signs = self._signs_for(number)
-            if signs and now < (later := self._heard[signs - 1][1] + request.timeout_s):
-                self.add(number, later)
+            if signs and now < (later := self._heard[signs - 1][1] + self._requests[number].timeout_s):
+                self._deadlines[number] = later
             else:
+                del self._deadlines[number]
                 yield number
 
     def _signs_for(self, number: int) -> int:

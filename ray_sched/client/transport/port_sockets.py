@@ -102,18 +102,15 @@ class LocalPortSocket(PortSocket):
         return True
 
     def send(self, frames: list[bytes]) -> bool:
-        if self._channel is None:
-            self.connect()
-        return self._channel is not None and self._channel.send(frames)
+        return self._channel.send(frames) if self._channel else self.connect() and self.send(frames)
 
-    def take(self, messages: list[list[bytes]]) -> None:
-        """Add the messages of one read to the list."""
-        assert self._channel is not None
-        is_open = self._channel.read()
-        messages += self._channel.received
-        self._channel.received.clear()
-        if not is_open:
+    def take(self, channel: local_channels.LocalChannel) -> list[list[bytes]]:
+        """Return the messages of one read of the present channel."""
+        if not channel.read():
             self.close()
+        messages = [*channel.received]
+        channel.received.clear()
+        return messages
 
     def is_replaced(self) -> bool:
         if self._channel is not None or self.connect():
@@ -129,10 +126,12 @@ class LocalPortSocket(PortSocket):
             channel.close()
 
 
-def take_messages(socket: Socket, messages: list[list[bytes]]) -> bool:
-    """Add up to `BATCH` waiting messages to the list. Return whether there may be more."""
-    for _ in range(BATCH):
-        if not has_message(socket):
-            return False
+def take_messages(socket: Socket, readiness: Readiness) -> list[list[bytes]]:
+    """Return up to `BATCH` waiting messages. If there may be more, the next wait finds the socket."""
+    messages: list[list[bytes]] = []
+    while has_message(socket):
         messages.append(receive(socket))
-    return True
+        if len(messages) == BATCH:
+            readiness.check(socket)
+            break
+    return messages

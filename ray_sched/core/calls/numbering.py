@@ -8,6 +8,7 @@ end with a further, empty message.
 from __future__ import annotations
 
 from collections import deque
+from itertools import repeat
 from typing import Generic, TypeVar
 
 from ray_sched.wire import calls_pb2 as pb
@@ -36,7 +37,8 @@ class Outgoing(Generic[T]):
 
     def confirm(self, received: int) -> list[T]:
         """Remove and return the messages up to this number."""
-        return [self.unconfirmed.popleft() for _ in range(min(received, self.last) + 1 - self.oldest)]
+        count = min(received, self.last) + 1 - self.oldest
+        return [*map(deque.popleft, repeat(self.unconfirmed, count))]
 
     def has_to_repeat(self, receipt: pb.Receipt) -> bool:
         """Return whether all unconfirmed messages have to be sent again: the receiver has a gap, and has
@@ -54,7 +56,10 @@ class Incoming:
 
     def take(self, number: int, oldest: int = 0) -> bool:
         """Return whether this message is the next one. `oldest` is the sender's `Outgoing.oldest`."""
-        self.received, self.seen = max(self.received, oldest - 1), max(self.seen, number)
+        if number > self.seen:
+            self.seen = number
+        if oldest > self.received:
+            self.received = oldest - 1
         if number != self.received + 1:
             return False
         self.received = number

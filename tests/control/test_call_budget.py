@@ -1,0 +1,102 @@
+"""A budget for the Python functions that a call enters. It keeps features from making all calls slower.
+
+If this test fails, let the new work happen once for each header, or only for the calls that need it: see
+"The way of a call" in `docs/architecture.md`. The whole group is in this process, and no clock is read.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from contextlib import ExitStack, closing
+
+import pytest
+
+import ray_sched
+from ray_sched.cluster import names
+from ray_sched.config import Config
+from ray_sched.executor.executor_server import ExecutorServer
+from tests.control.in_process import group
+from tests.control.neighbours import HOST
+from tests.waiting import WAIT_S, eventually
+
+BUDGET = {
+    "call": {"client": 0, "ingress": 0, "executor": 0},
+    "chain": {"client": 0, "ingress": 0, "executor": 0},
+    "job": {"client": 0, "ingress": 0, "executor": 0},
+}
+"""The most functions for one call, when calls come one after the other."""
+ROUNDS, CALLS = 40, 5
+THREADS = {"connection": "client", "ingress-loop": "ingress", "executor": "executor"}
+"""The parts, by the start of their threads' names."""
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
+
+
+class Entries:
+    """Counts the functions that the threads of each part enter."""
+
+    def __init__(self):
+        self.of = {part: Counter() for part in THREADS.values()}
+
+    def in_new_thread(self, frame, event, argument):
+        name = threading.current_thread().name
+        part = next((part for start, part in THREADS.items() if name.startswith(start)), None)
+        sys.setprofile(part and self.counter_for(part))
+
+    def counter_for(self, part):
+        entered = self.of[part]
+
+        def count(frame, event, argument):
+            if event == "call":
+                entered[frame.f_code] += 1
+
+        return count
+
+    def during(self, call):
+        """Return the entries of each part, by function, for `CALLS` calls."""
+        for entered in self.of.values():
+            entered.clear()
+        sys.setprofile(self.counter_for("client"))
+        try:
+            results = [call(number).result(WAIT_S) for number in range(CALLS)]
+        finally:
+            sys.setprofile(None)
+        assert results == sorted(set(results))
+        return {part: Counter(dict.copy(entered)) for part, entered in self.of.items()}
+
+
+@pytest.fixture(scope="module")
+def counted(tmp_path_factory):
+    """The entries, and a function for each row of the budget."""
+    folder, entries = tmp_path_factory.mktemp("group"), Entries()
+    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+    with ExitStack() as stack:
+        threading.setprofile(entries.in_new_thread)
+        stack.callback(threading.setprofile, None)
+        policy = stack.enter_context(group(config))[names.POLICY]
+        executor = ExecutorServer(config, 0)
+        executor.start()
+        stack.callback(executor.stop)
+        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        client = stack.enter_context(closing(ray_sched.connect(HOST)))
+        one = client.function(lambda x: x + 1, name="one")
+        chain = client.dag(lambda x: one(one(one(x))), name="chain")
+        yield entries, {"call": one, "chain": chain, "job": one.enqueue}
+
+
+@pytest.mark.parametrize("what", BUDGET)
+def test_a_call_enters_no_more_functions_than_its_budget(counted, what):
+    entries, calls = counted
+    rounds = [entries.during(calls[what]) for _ in range(ROUNDS)]
+    # Timers only add to a round, however busy the machine is. So the smallest round has the calls alone.
+    least = {part: min((each[part] for each in rounds), key=Counter.total) for part in BUDGET[what]}
+    found = {part: entered.total() / CALLS for part, entered in least.items()}
+    assert all(found.values()), "a part's threads have other names now"
+    above = [part for part in found if found[part] > BUDGET[what][part]]
+    assert not above, f"{found}, but the budget is {BUDGET[what]}\n" + "\n".join(
+        f"{part}: {count / CALLS:g} {code.co_filename}:{code.co_firstlineno} {code.co_name}"
+        for part in above
+        for code, count in least[part].most_common()
+    )
