@@ -62,12 +62,10 @@ After an error instead, the client would register the function again, and might 
 
 
 @dataclass(slots=True)
-class _Submitted:
-    """What has become of the calls of one request."""
+class _Kept:
+    """The jobs of one request, and its calls with idempotency keys."""
 
-    refusals: Refusals = field(default_factory=list)
-    kept: list[str] = field(default_factory=list)
-    """The ids of jobs, and of calls with idempotency keys."""
+    ids: list[str] = field(default_factory=list)
     holder_id: str = ""
     """The id of the call that has the request's last idempotency key."""
     joined: dict[str, str] = field(default_factory=dict)
@@ -110,48 +108,54 @@ class CallRequests:
     # --- from our clients ---
 
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
-        submitted = _Submitted()
+        refusals: Refusals = []
+        kept = None
         for batch in parse(pb.Submit, body).batches:
-            self._take_batch(batch, len(body), peer[1][0], submitted, now)
-        if submitted.kept and self._owner.mode.is_durable:
-            self._jobs.after_commit(partial(self._reply_after_commit, peer, submitted))
+            ids, arguments = batch.ids[:], batch.arguments[:]
+            try:
+                header = self._header_of(batch, ids, len(body))
+                if batch.replaces:
+                    for id, each in zip(ids, arguments, strict=True):
+                        self._owner.replace_arguments(header, id, each, now)
+                    continue
+                new = self._new_jobs(header, ids, arguments, len(body), now) if header.is_kept else None
+            except RaySchedError as error:
+                refusals += [(id, error) for id in ids]
+                continue
+            count = sum(map(blocks.count_in, arguments)) if header.is_of_map else len(ids)
+            self._counts["dag_calls" if header.is_dag else "calls"] += count
+            if batch.inputs:
+                refusals += self._submit_with_inputs(header, batch, peer[1][0], now)
+            else:
+                refusals += self._owner.submit(header, ids, arguments, now, peer[1][0])
+            if new is not None:
+                self._note_kept(header, ids, new, kept := kept or _Kept())
+        if kept and self._owner.mode.is_durable:
+            self._jobs.after_commit(partial(self._reply_after_commit, peer, refusals, kept))
             return None
-        if submitted.kept or submitted.refusals:  # the caller of a kept call may wait for nothing else
-            return self._reply_to(submitted)
+        if kept or refusals:  # the caller of a kept call may wait for nothing else
+            return self._reply_to(refusals, kept or _Kept())
         return self._accept_later(peer, "")
 
-    def _take_batch(self, batch: pb.Batch, size: int, turn: bytes, submitted: _Submitted, now: float) -> None:
-        """Check and submit one batch of calls. `size` is the size of the whole request."""
-        ids, arguments = batch.ids[:], batch.arguments[:]
-        try:
-            self._check_batch(batch, ids, size)
-            if batch.replaces:
-                for id, each in zip(ids, arguments, strict=True):
-                    self._owner.replace_arguments(header_of(batch.header), id, each, now)
-                return
-            header = self._checked(header_of(batch.header))
-            count = sum(map(blocks.count_in, arguments)) if header.is_of_map else len(ids)
-            new = self._new_among(header, ids, size, now) if header.is_kept else []
-            if header.has_files and new:
-                self._check_stored(header, dict(zip(ids, arguments, strict=True)), new)
-        except RaySchedError as error:
-            submitted.refusals += [(id, error) for id in ids]
-            return
-        self._counts["dag_calls" if header.is_dag else "calls"] += count
-        if batch.inputs:
-            submitted.refusals += self._submit_with_inputs(header, batch, turn, now)
-        else:
-            submitted.refusals += self._owner.submit(header, ids, arguments, now, turn)
-        if header.is_kept:
-            self._note_kept(header, ids, new, submitted)
-
-    def _check_batch(self, batch: pb.Batch, ids: list[str], size: int) -> None:
-        if not 0 < len(ids) == len({*ids}) == len(batch.arguments) or "" in ids:
+    def _header_of(self, batch: pb.Batch, ids: list[str], size: int) -> Header:
+        """Check a batch, and return its header. `size` is that of the whole request. Raises BadMessageError."""
+        if not 0 < len(ids) == len({"", *ids}) - 1 == len(batch.arguments):
             raise BadMessageError("a batch needs an id of its own and arguments for each call")
-        if len(batch.inputs) not in (0, len(ids)):
+        if batch.inputs and len(batch.inputs) != len(ids):
             raise BadMessageError("a batch needs inputs for each call, or for none")
         if size > self._max_name_bytes:
             check_names(self._max_name_bytes, max(ids, key=len))
+        header = header_of(batch.header)
+        return header if header.is_checked or batch.replaces else self._checked(header)
+
+    def _new_jobs(
+        self, header: Header, ids: list[str], arguments: list[bytes], size: int, now: float
+    ) -> list[str]:
+        """Return what `_new_among` does. Raises KvsError, too, if their large arguments are lost."""
+        new = self._new_among(header, ids, size, now)
+        if header.has_files and new:
+            self._check_stored(header, dict(zip(ids, arguments, strict=True)), new)
+        return new
 
     def _submit_with_inputs(self, header: Header, batch: pb.Batch, turn: bytes, now: float) -> Refusals:
         inputs = [each.ids for each in batch.inputs]
@@ -169,18 +173,18 @@ class CallRequests:
             refusals += [(id, named.explained(reason)) for _, reason in refused]
         return refusals
 
-    def _note_kept(self, header: Header, ids: list[str], new: list[str], submitted: _Submitted) -> None:
+    def _note_kept(self, header: Header, ids: list[str], new: list[str], kept: _Kept) -> None:
         owner = self._owner
-        submitted.kept += ids
+        kept.ids += ids
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
         if header.key:
             # the id was known, so its idempotency key was not checked
             with contextlib.suppress(RaySchedError):
                 holder = owner.results.keys.holder(header)
-                submitted.holder_id = holder.id if holder else ""
+                kept.holder_id = holder.id if holder else ""
                 if holder is not None:
-                    submitted.joined.update({id: holder.id for id in ids if id not in owner.table.calls})
+                    kept.joined.update({id: holder.id for id in ids if id not in owner.table.calls})
 
     def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
         """Return the ids that neither the table nor the disk has.
@@ -207,20 +211,18 @@ class CallRequests:
                 raise KvsError("the store has lost the large arguments of this job: make it again")
 
     def _reply_after_commit(
-        self, peer: Peer, submitted: _Submitted, error: RaySchedError | None, now: float
+        self, peer: Peer, refusals: Refusals, kept: _Kept, error: RaySchedError | None, now: float
     ) -> None:
         if error is not None:
-            earlier, known = {id for id, _ in submitted.refusals}, self._owner.table.calls
-            submitted.refusals += [
-                (id, error) for id in submitted.kept if id not in earlier and id not in known
-            ]
-        self._reply(peer, Reply(self._reply_to(submitted)))
+            earlier, known = {id for id, _ in refusals}, self._owner.table.calls
+            refusals += [(id, error) for id in kept.ids if id not in earlier and id not in known]
+        self._reply(peer, Reply(self._reply_to(refusals, kept)))
 
-    def _reply_to(self, submitted: _Submitted) -> bytes:
-        joined = cb.GenericResponse(joined=submitted.joined).SerializeToString()
-        if submitted.refusals:
-            return self._refuse(submitted.refusals) + joined
-        return accepted(submitted.holder_id) + joined if submitted.holder_id or joined else OK.body
+    def _reply_to(self, refusals: Refusals, kept: _Kept) -> bytes:
+        joined = cb.GenericResponse(joined=kept.joined).SerializeToString()
+        if refusals:
+            return self._refuse(refusals) + joined
+        return accepted(kept.holder_id) + joined if kept.holder_id or joined else OK.body
 
     def on_cancellation(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.Cancellation, body)

@@ -170,6 +170,13 @@ class CallHandler:
             owner, self.jobs, self.work, config.constants.max_name_bytes, counts, outside.reply
         )
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
+        self._effects = effects = owner.effects
+        self._callers = owner.results.callers
+        # The parts say that they have work by filling these collections. A plain call leaves them empty.
+        self._for_records: Final = owner.table.changed, owner.rules.new_starts, owner.table.with_files
+        self._for_outside: Final = (
+            effects.writes, effects.fallbacks, effects.probes, effects.closed, effects.removals,
+        )  # fmt: skip
 
     @property
     def waiting_calls(self) -> int:
@@ -195,7 +202,9 @@ class CallHandler:
             self.executors.flush(now)
             return
         self.owner.decide(now)
-        self._record(now)
+        if any(self._for_records) or now >= self.jobs.due_at:
+            self._record(now)
+        self._journal.save()  # only now, because the ledger may let calls leave the table
         self._send(now)
         self._follow_up(now)
 
@@ -205,7 +214,6 @@ class CallHandler:
             self.jobs.note_changes(now)
         if owner.table.with_files:
             owner.given.follow_table(now)
-        self._journal.save()  # last, because the ledger may let calls leave the table
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
@@ -213,22 +221,19 @@ class CallHandler:
             self._journal.save()
 
     def _send(self, now: float) -> None:
-        owner, out = self.owner, self._out
-        effects = owner.effects
-        if owner.results.callers.unsent:
-            owner.results.callers.flush(now)
-        if owner.blobs.to_remove:
-            owner.blobs.flush()
-        if effects.to_callers:
-            for address, parts in effects.to_callers:
+        effects, out = self._effects, self._out
+        if self._callers.unsent:
+            self._callers.flush(now)
+        if self.owner.blobs.to_remove:
+            self.owner.blobs.flush()
+        if to_callers := effects.to_callers:
+            for address, parts in to_callers:
                 out.push(address, *parts)
-            effects.to_callers.clear()
-        if effects.to_executors:
-            if self._ledger.gates:
-                effects.to_executors = self.jobs.pass_gates(effects.to_executors)
-            for executor, body, message_type in effects.to_executors:
-                out.send_typed(executor, body, message_type)
-            effects.to_executors.clear()
+            to_callers.clear()
+        if to_executors := effects.to_executors:
+            for message in self.jobs.pass_gates(to_executors) if self._ledger.gates else to_executors:
+                out.send_typed(*message)
+            to_executors.clear()
         if effects.to_originals:
             self._send_to_originals(now)
         if out.has_work:
@@ -243,27 +248,25 @@ class CallHandler:
         sends.clear()
 
     def _follow_up(self, now: float) -> None:
-        effects, dispatcher = self.owner.effects, self._dispatcher
         if now >= self.jobs.due_at:
             self.jobs.flush(now)
-        if effects.writes or effects.fallbacks or effects.probes or effects.closed or effects.removals:
+        if any(self._for_outside):
             self._start_outside_work()
-        if not self._reported and (dispatcher.waiting.count or dispatcher.sent != self._sent_before):
+        if not self._reported and (self._dispatcher.sent != self._sent_before or self.waiting_calls):
             self._report_needed(now)  # the next heartbeat would be later
         if self._functions.replicas.is_due and self.startup.phase is SERVING:
             self._report_replicas(now)
 
     def _start_outside_work(self) -> None:
         """Carry out the effects on the store and on connections."""
-        effects = self.owner.effects
-        self._outside.write(effects.writes, effects.fallbacks)
-        for executor in effects.probes:
+        effects = self._effects
+        self._outside.write(_taken(effects.writes), _taken(effects.fallbacks))
+        for executor in _taken(effects.probes):
             self._outside.probe(executor)
-        for address in effects.closed:
+        for address in _taken(effects.closed):
             self._out.close_caller(address)
-        effects.writes, effects.fallbacks, effects.probes, effects.closed = [], [], [], []
-        while effects.removals:
-            self._outside.remove(effects.removals.pop())
+        for key in _taken(effects.removals):
+            self._outside.remove(key)
 
     # --- time ---
 
@@ -495,3 +498,9 @@ class CallHandler:
         policy = self._config.policy.name
         self._ledger.find(name, now)
         return call_reports.trace(name, self.owner, self.history, policy, self.table, self._supply, now)
+
+
+def _taken(items: list[T]) -> list[T]:
+    """Empty a list, and return what it had."""
+    taken, items[:] = items.copy(), ()
+    return taken

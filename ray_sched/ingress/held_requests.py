@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
+from itertools import chain, repeat
 from typing import Any, Final
 
 from ray_sched.ingress.request_ports import AnyReply, Peer
 from ray_sched.wire.codec import ACCEPTED, WORKING
 
 Handle = Callable[[bytes, Peer, float], "AnyReply | None"]
+NUMBER_BYTES: Final = len(WORKING)
 USUAL_S: Final = 0.2
 """No `WORKING` message is sent for a request that is answered within this time."""
 
@@ -28,27 +31,26 @@ class HeldRequests:
         since = self._since
 
         def handle_and_note(body: bytes, peer: Peer, now: float) -> AnyReply | None:
-            socket, (client, number, *_), wants_reason = peer
-            if not wants_reason or len(number) != len(WORKING):  # such a client expects only the reply
+            socket, envelope, wants_reason = peer
+            if not wants_reason or len(envelope[1]) != NUMBER_BYTES:  # such a client expects only the reply
                 return handle(body, peer, now)
-            key, is_held = (socket, client, number), False
-            since[key] = now
+            since[key := (socket, envelope[0], envelope[1])] = now
             try:
-                reply = handle(body, peer, now)
-                is_held = reply is None
-                return reply
-            finally:
-                if not is_held:
+                if (reply := handle(body, peer, now)) is not None:
                     since.pop(key, None)
+                return reply
+            except BaseException:
+                since.pop(key, None)
+                raise
 
         return handle_and_note
 
     def on_reply(self, peer: Peer, body: bytes) -> None:
         """Stop tracking the requests that a delayed reply answers."""
         socket, (client, number, *_), _ = peer
-        numbers, size = body if number == ACCEPTED else b"", len(ACCEPTED)
-        for each in [number, *(numbers[at : at + size] for at in range(0, len(numbers), size))]:
-            self._since.pop((socket, client, each), None)
+        numbers = chain(*struct.iter_unpack(f"{NUMBER_BYTES}s", body)) if number == ACCEPTED else [number]
+        for key in zip(repeat(socket), repeat(client), numbers):
+            self._since.pop(key, None)
 
     def waiting_clients(self, now: float) -> list[Peer]:
         """Return where to send a `WORKING` message."""

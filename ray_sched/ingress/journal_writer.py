@@ -35,6 +35,7 @@ class JournalWriter:
         self._table = table
         self._work = work
         self._warn = warn
+        journal.may_grow = lambda: len(table.calls) > SLICE
         self._debug = log.isEnabledFor(logging.DEBUG)
         self._changed: dict[str, None] | None = None
         """While a snapshot is written: the ids of the calls that have changed, and must be written again."""
@@ -49,19 +50,16 @@ class JournalWriter:
 
     def save(self) -> None:
         """Write the changes of the table, all or none."""
-        records, journal = self._table.records, self._journal
-        if not records and not journal.is_behind:
-            return
-        if self._debug:
-            _log_placed(records)
-        if self._changed is not None:
-            self._changed.update({id: None for record in records for id in record[1]})
-        journal.may_grow = len(self._table.calls) > SLICE
-        try:
-            journal.append(records)
-        except OSError as error:
-            self._warn(AT_RISK, error)
-        records.clear()
+        if (records := self._table.records) or self._journal.is_behind:
+            if self._debug:
+                _log_placed(records)
+            if self._changed is not None:
+                self._changed.update({id: None for record in records for id in record[1]})
+            try:
+                self._journal.append(records)
+            except OSError as error:
+                self._warn(AT_RISK, error)
+            records.clear()
 
     def tick(self, now: float) -> None:
         """Begin a snapshot if one is due."""

@@ -79,7 +79,7 @@ class StoreJournal(Journal):
     def append(self, record: Any) -> None:
         if record:
             super().append(record)
-        if self.is_behind:
+        if self._written is not self._jobs.stamps and self._has_begun:
             super().append(self._stamps_record())
 
     def rewrite(self) -> None:

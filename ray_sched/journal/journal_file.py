@@ -48,8 +48,8 @@ class Journal:
         self._file = RecordFile(path, SMALL_BYTES)
         self.snapshot: Callable[[], Iterable[Any]] = tuple
         """A function that returns records to replace all earlier ones, including one that is being added."""
-        self.may_grow = False
-        """True if a full file gets larger. Otherwise a snapshot replaces it."""
+        self.may_grow: Callable[[], bool] = lambda: False
+        """Returns True if a full file gets larger. Otherwise a snapshot replaces it."""
         self._takes_records = True
         self._next: RecordFile | None = None
         self._is_next_ready = False
@@ -70,7 +70,7 @@ class Journal:
         """Add a record of a change that the state already has. Raises OSError, as `rewrite` does."""
         if not self._takes_records or self._file.append(body := marshal.dumps(record)) is not None:
             return
-        if self.may_grow:
+        if self.may_grow():
             with contextlib.suppress(OSError):
                 self._file.append_growing(body)
                 return

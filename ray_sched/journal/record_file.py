@@ -9,6 +9,7 @@ from __future__ import annotations
 import marshal
 import mmap
 import os
+import struct
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from ray_sched.journal.runtime_folder import make_again
 Record = TypeVar("Record", bound=tuple[Any, ...])
 
 LENGTH_BYTES: Final = 4
+_as_length: Final = struct.Struct("<I").pack
 END: Final = bytes(LENGTH_BYTES)
 REMOVED: Final = marshal.dumps(None)[0]
 """The first byte of a removed record. `marshal` ignores the bytes after it."""
@@ -50,13 +52,13 @@ class RecordFile:
     def append(self, record: bytes) -> int | None:
         """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""
         start = self._end + LENGTH_BYTES
-        end = start + len(record)
-        if end + LENGTH_BYTES > self.size:
+        end = start + len(record) + LENGTH_BYTES
+        if end > self.size:
             return None
         # The length is written last, so that a killed process leaves only complete records.
-        self._map[start : end + LENGTH_BYTES] = record + END
-        self._map[self._end : start] = len(record).to_bytes(LENGTH_BYTES, "little")
-        self._end = end
+        self._map[start:end] = record + END
+        self._map[self._end : start] = _as_length(len(record))
+        self._end = end - LENGTH_BYTES
         return start
 
     def append_growing(self, record: bytes) -> None:

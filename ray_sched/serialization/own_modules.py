@@ -15,8 +15,8 @@ import sys
 import sysconfig
 from collections.abc import Callable, Iterable
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
-from pathlib import Path
 from operator import attrgetter, is_
+from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 

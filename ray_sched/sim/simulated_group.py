@@ -98,7 +98,8 @@ class SimulatedGroup:
             self._world.send(executor.address, port, message)
         for _, (id, answer) in effects.to_callers:
             self._world.send_answer(id.decode(), answer)
-        effects.to_executors, effects.to_originals, effects.to_callers, effects.writes = [], [], [], []
+        for done in (effects.to_executors, effects.to_originals, effects.to_callers, effects.writes):
+            done.clear()
         self._owner.table.records.clear()
         if ahead and self.waiting and not now < self._wakes_at_s <= ahead[0][0]:
             self._wakes_at_s = ahead[0][0]

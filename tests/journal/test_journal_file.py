@@ -111,7 +111,7 @@ def test_a_closed_journal_takes_no_records(path: Path, keep: bool) -> None:
 def test_a_journal_grows_while_its_snapshot_is_written_in_parts(path: Path) -> None:
     state = State(path)
     journal = state.journal
-    journal.may_grow = True
+    journal.may_grow = lambda: True
     journal.begin_next()
     for key in range(5):
         state.change(key, b"old")
@@ -129,7 +129,7 @@ def test_a_journal_that_cannot_grow_takes_a_whole_snapshot(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = State(path)
-    state.journal.may_grow = True
+    state.journal.may_grow = lambda: True
     state.journal.begin_next()
     monkeypatch.setattr(record_file.RecordFile, "append_growing", no_room)
     state.change(1, bytes(SIZE))

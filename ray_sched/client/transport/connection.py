@@ -386,7 +386,9 @@ class Connection:
         with self._lock:
             now = time.monotonic()
             for socket in self._readiness.take(polled)[0]:
-                for message in self._local.take(socket) if type(socket) is LocalChannel else self._take(socket):
+                for message in (
+                    self._local.take(socket) if type(socket) is LocalChannel else self._take(socket)
+                ):
                     if len(message) == 2:
                         self._results_read.append(message)
                     else:

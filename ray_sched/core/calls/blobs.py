@@ -161,10 +161,10 @@ class Blobs:
     def __init__(self, config: Config, table: CallTable, sessions: Sessions, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
-        self.settled: list[Blob] = []
+        self.settled: Final[list[Blob]] = []
         """The blobs whose `keep` has ended, with or without success. `Inputs` empties the list."""
         self.copies: dict[Call, Blob] = {}
-        self.written: deque[Written] = deque()
+        self.written: Final[deque[Written]] = deque()
         """The writes of copies that have ended. The owner passes them on to `Results`."""
         self._table = table
         self._sessions = sessions
@@ -176,7 +176,7 @@ class Blobs:
         self._keeping: dict[Blob, None] = {}
         self._lingering: deque[tuple[float, Blob]] = deque()
         """The blobs of stored results, each with the time at which to check its holders."""
-        self.to_remove = defaultdict[str, list[str]](list)
+        self.to_remove: Final = defaultdict[str, list[str]](list)
         self._made_from: dict[Call, Sequence[Call]] = {}
         self._made_into = Counter[Call]()
         self._makers: set[str] = set()

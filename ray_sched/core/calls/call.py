@@ -150,6 +150,8 @@ class Header:
         self.is_followed = self.is_kept or self.is_ruled
         """True if the ledger or the limits must see the call's transitions."""
         self.is_of_map, self.chunk_size = fields.HasField("chunk_size"), fields.chunk_size
+        self.is_indexed = self.is_kept or self.has_files or self.is_of_map
+        """True if the table lists the calls for the ledger, for their files, or as blocks."""
         self.turn: CallerId = fields.client_id or self.reply_to
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}

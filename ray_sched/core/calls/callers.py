@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import itertools
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Final
 
 from ray_sched.core.calls.call import Call, Holder
@@ -47,10 +48,9 @@ class _Stream:
         self.begin_message()
 
     def begin_message(self) -> None:
-        self.progress: list[pb.CallProgress] = []
-        self.ids: list[str] = []
-        self.values: list[bytes] = []
+        self.next = pb.Answers(caller=self.recipient[0], stream=self.id, number=self.sent.last + 1)
         self.calls: list[Call] = []
+        """The calls that `next` holds."""
         self.size = 0
 
 
@@ -70,23 +70,23 @@ class Callers:
         self._bytes = 0
         self._stream_ids = itertools.count(first_stream)
         self._streams: dict[str, _Stream] = {}
-        self.unsent: dict[_Stream, None] = {}
+        self.unsent: Final[dict[_Stream, None]] = {}
         """The streams for which `flush` has something to send."""
         self._departed: OrderedDict[str, None] = OrderedDict()
 
     def answer(
-        self, to: Recipient, ids: list[str], values: list[bytes], now: float, calls: Sequence[Call] = ()
+        self, to: Recipient, ids: Iterable[str], values: list[bytes], now: float, calls: Sequence[Call] = ()
     ) -> None:
         """Send answers with the next `flush`. The `calls` are held until the client has them."""
         if not to[0]:
             messages = zip(map(str.encode, ids), values, strict=True)
             self._effects.to_callers += [(to[1], parts) for parts in messages]
-        elif (stream := self._stream(to, now)) is not None:
+        elif stream := self._streams.get(to[0]) or self._stream(to, now):
             size = sum(map(len, values))
             if stream.size and stream.size + size > MESSAGE_BYTES:
                 self._send(stream, now)
-            stream.ids += ids
-            stream.values += values
+            stream.next.ids.extend(ids)
+            stream.next.values.extend(values)
             stream.calls += calls
             stream.size += size
             for call in calls:
@@ -98,7 +98,7 @@ class Callers:
         if not to[0]:
             self.answer(to, [id], [answer_forms.running(progress)], now)
         elif (stream := self._stream(to, now)) is not None:
-            stream.progress.append(pb.CallProgress(id=id, progress=progress))
+            stream.next.progress.add(id=id, progress=progress)
             stream.size += progress.ByteSize()
             self.unsent[stream] = None
             if stream.size > MESSAGE_BYTES:
@@ -155,21 +155,20 @@ class Callers:
         return stream
 
     def _send(self, stream: _Stream, now: float) -> None:
-        caller, address = stream.recipient
-        body = pb.Answers(
-            caller=caller, stream=stream.id, number=stream.sent.last + 1, progress=stream.progress or None,
-            ids=stream.ids, values=stream.values,
-        ).SerializeToString()  # fmt: skip
+        body = stream.next.SerializeToString()
         stream.sent.add((body, stream.calls))
         self._bytes += 2 * len(body) + CALL_BYTES * len(stream.calls)
         stream.sent_at = now
         stream.begin_message()
         self.unsent.pop(stream, None)
-        self._effects.to_callers.append((address, (ANSWERS, body)))
+        self._effects.to_callers.append((stream.recipient[1], (ANSWERS, body)))
 
     def _let_go(self, messages: list[tuple[bytes, list[Call]]], now: float) -> None:
-        calls = [call for _, of_message in messages for call in of_message]
-        self._bytes -= 2 * sum([len(body) for body, _ in messages]) + CALL_BYTES * len(calls)
+        bodies, calls = (
+            map(itemgetter(0), messages),
+            [*itertools.chain.from_iterable(map(itemgetter(1), messages))],
+        )
+        self._bytes -= 2 * sum(map(len, bodies)) + CALL_BYTES * len(calls)
         self._holds.release(calls, Holder.CALLER, now)
 
     def _close(self, stream: _Stream, now: float) -> None:

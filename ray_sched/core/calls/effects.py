@@ -35,9 +35,12 @@ class Write(NamedTuple):
         return usual_s if self.call is None else max(usual_s, math.ceil(self.call.header.least_kept_s))
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, frozen=True)
 class Effects:
-    """The messages and writes that the core asks for. Whoever carries them out empties the lists."""
+    """The messages and writes that the core asks for. Whoever carries them out empties the lists.
+
+    Nobody replaces a list, so that one `any` can tell whether several are empty.
+    """
 
     to_executors: list[tuple[Address, bytes, bytes]] = field(default_factory=list)
     """Messages for the call ports of our executors: address, bytes and type. They may get lost."""

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import filterfalse
+from operator import attrgetter
+from typing import Final
 
 from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.states import FORGET, GONE
 from ray_sched.core.calls.table import CallTable
+
+_holders_of: Final = attrgetter("holders")
+_is_over: Final = attrgetter("is_over")
 
 
 class Holds:
@@ -27,6 +33,6 @@ class Holds:
 
     def forget_unheld(self, calls: Iterable[Call], now: float) -> None:
         """Forget each of the calls that is over and has no holder."""
-        unheld = [call for call in calls if not call.holders and call.is_over]
+        unheld = [*filter(_is_over, filterfalse(_holders_of, calls))]
         if unheld and (unused := self._blobs.free(unheld)):
             self._table.transition(unused, FORGET, now, GONE)

@@ -13,7 +13,7 @@ gets their answers with each run. It fails with the first input that fails, with
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.blobs import LOST, Blob, Blobs, why_not_again
@@ -50,13 +50,13 @@ class InputError(NamedTuple):
 
 class Inputs:
     def __init__(self, table: CallTable, blobs: Blobs, holds: Holds, *, has_ledger: bool = False) -> None:
-        self.due: deque[Call] = deque()
+        self.due: Final[deque[Call]] = deque()
         """Held calls that need another `check`. With this queue, a long chain needs no recursion."""
-        self.waiting: dict[Call, int] = {}
+        self.waiting: Final[dict[Call, int]] = {}
         """The calls that are held here, each with the number of things for which it waits."""
         self.bytes = 0
         """The size of the waiting calls' arguments."""
-        self.of: dict[Call, list[Call]] = {}
+        self.of: Final[dict[Call, list[Call]]] = {}
         """The inputs of each open call."""
         self.ended: list[Call] = []
         """The inputs that have ended. The ledger empties the list."""
@@ -77,8 +77,13 @@ class Inputs:
         return bool(self.of or self._waiters or self.waiting)
 
     @property
+    def work(self) -> tuple[Sized, ...]:
+        """The collections that `take_due` empties."""
+        return self.due, self._blobs.settled
+
+    @property
     def is_due(self) -> bool:
-        return bool(self.due or self._blobs.settled)
+        return any(self.work)
 
     def take_due(self, most: int) -> Iterator[Call]:
         """Yield up to `most` calls for `check`. Some may no longer wait for inputs."""

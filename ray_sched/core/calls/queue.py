@@ -368,7 +368,7 @@ class WaitingCalls:
 
     def __init__(self) -> None:
         self.lanes = _Lanes()
-        self.near: dict[tuple[str, str], CallQueue] = {}
+        self.near: Final[dict[tuple[str, str], CallQueue]] = {}
         """The queues of calls with large inputs, by kind and machine."""
         self.by_function: dict[FunctionKey, FunctionQueue] = {}
         """The function queues that have calls."""

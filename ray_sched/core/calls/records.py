@@ -52,11 +52,11 @@ _HELD: Final[dict[str, type[State]]] = {
 
 def detail_of(state: State) -> tuple[object, ...] | None:
     """Return the fields of a state, as the journal has them."""
+    if type(state) is Sent:
+        return (state.executor,), state.session, state.candidates
+    if type(state) is Ended:
+        return state.kind, state.error
     match state:
-        case Sent():
-            return state.executors, state.session, state.candidates
-        case Ended():
-            return state.kind, state.error
         case HandedOver():
             return state.executors, 0, state.candidates
         case Paused():

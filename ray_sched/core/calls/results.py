@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import filterfalse
+from operator import attrgetter
 from typing import Final
 
 from ray_sched.config import Config, SchedulerConfig
@@ -47,6 +49,11 @@ IN_ROW_BYTES: Final = 2048
 """Lists of jobs read their rows, and the rows of other jobs copy their inputs. So this is small."""
 STORE_AWAY_S: Final = 10.0
 """The store counts as away if no write has ended for this time."""
+
+_id_of: Final = attrgetter("id")
+_answer_of: Final = attrgetter("result.answer")
+_has_kept_result: Final = attrgetter("result.is_kept")
+_holders_of: Final = attrgetter("holders")
 
 
 class Backlog:
@@ -114,13 +121,12 @@ class Results:
         """Deliver the results of calls with one header, which have just ended."""
         header = calls[0].header
         is_stored = header.is_stored or header.is_kept
-        for call in calls:
-            if is_stored or call.result.is_kept:
-                self._store(call, now)
-        ready = [call for call in calls if call not in self._unwritten] if is_stored else calls
-        if ready:
-            self._answer(header, ready, [call.answer for call in ready], now)
-        self._holds.forget_unheld(calls, now)
+        for call in calls if is_stored else filter(_has_kept_result, calls):
+            self._store(call, now)
+        if ready := [*filterfalse(self._unwritten.__contains__, calls)] if is_stored else calls:
+            self._answer(header, ready, now)
+        if not all(map(_holders_of, calls)):
+            self._holds.forget_unheld(calls, now)
 
     def deliver_sink(self, call: Call, result: Result, answer: bytes | None, now: float) -> None:
         """Deliver a sink's result while other sinks have none yet. The caller's future gets `answer`."""
@@ -199,7 +205,7 @@ class Results:
         """Answer an ended call that leaves the table, without waiting for the store."""
         if call in self._unwritten:
             self._unwritten.remove(call)
-            self._answer(call.header, [call], [call.answer], now)
+            self._answer(call.header, [call], now)
 
     def is_watched(self, call: Call) -> bool:
         return call in self._watchers
@@ -340,10 +346,10 @@ class Results:
         self.keys.on_ended(call)
         return self.keys.has(call)
 
-    def _answer(self, header: Header, calls: list[Call], values: list[bytes], now: float) -> None:
-        self._answer_caller(header, calls, values, now)
-        for call in calls if self._watchers else ():
-            if call not in self._blobs.copies:
+    def _answer(self, header: Header, calls: list[Call], now: float) -> None:
+        self._answer_caller(header, calls, [*map(_answer_of, calls)], now)
+        if self._watchers:
+            for call in filterfalse(self._blobs.copies.__contains__, calls):
                 self._answer_watchers(call, now)
 
     def _answer_caller(self, header: Header, calls: list[Call], values: list[bytes], now: float) -> None:
@@ -351,7 +357,7 @@ class Results:
         if to.address:
             self._effects.to_callers += [(to.address, (value,)) for value in values]
         elif to.reply_to:
-            self.callers.answer((header.caller, to.reply_to), [call.id for call in calls], values, now, calls)
+            self.callers.answer((header.caller, to.reply_to), map(_id_of, calls), values, now, calls)
             if not header.caller:
                 self._hold(self._unconfirmed, calls, now + UNCONFIRMED_S)
 

@@ -19,6 +19,7 @@ from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, 
 from ray_sched.core.calls.states import (
     END,
     FORGET,
+    GONE,
     HAND_OVER,
     HOLD,
     MARKS,
@@ -46,6 +47,8 @@ TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, float, in
 """By target and event: the transition of each call, when the call came, and how many items it had."""
 
 _id_of: Final = attrgetter("id")
+_state_of: Final = attrgetter("state")
+_is_followed: Final = attrgetter("header.is_followed")
 _LEAVING: Final = FORGET, SHELVE
 _WITH_RESULT: Final = END, STORE, HAND_OVER
 
@@ -58,7 +61,7 @@ class HeldCalls:
     """An index of the held calls, without the DAGs whose steps run. The earliest comes first."""
 
     def __init__(self) -> None:
-        self.calls: dict[Call, None] = {}
+        self.calls: Final[dict[Call, None]] = {}
         self.retrying: dict[Call, Paused] = {}
         """The calls that wait for their next attempt."""
         self.by_program = CountsByProgram()
@@ -138,12 +141,12 @@ class CallTable:
 
         The executor does not keep them.
         """
-        self.changed: dict[Call, bool] = {}
+        self.changed: Final[dict[Call, bool]] = {}
         """The calls with `is_kept` that were added or have changed. The ledger empties this.
 
         The value is False if a call was only rewritten, and so has its earlier state.
         """
-        self.with_files: dict[Call, None] = {}
+        self.with_files: Final[dict[Call, None]] = {}
         """The calls that have got or lost large arguments. `GivenValues` empties this."""
         self.ended = 0
         """How many calls have ended. Steps do not count."""
@@ -160,13 +163,17 @@ class CallTable:
         calls = [*map(Call, ids, repeat(header), arguments, repeat(now), repeat(turn))]
         self.calls.update(zip(ids, calls, strict=True))
         self.records.append((ADD, ids, now, header.raw, arguments))
+        if header.is_indexed:
+            self._index(header, calls)
+        return calls
+
+    def _index(self, header: Header, calls: list[Call]) -> None:
         if header.is_kept and self._has_ledger:
             self.changed.update(dict.fromkeys(calls, True))
         if header.has_files:
             self.with_files.update(dict.fromkeys(calls))
         if header.is_of_map:
             self._add_blocks(calls)
-        return calls
 
     def _add_blocks(self, calls: list[Call]) -> None:
         for call in calls:
@@ -245,42 +252,38 @@ class CallTable:
         SEND has one of the `runs` for each call, END and STORE one of the `results`.
         Raises IllegalTransitionError, and has then changed nothing.
         """
-        _check(calls, event, state)
+        before, after = TRANSITIONS[event]
+        if not (isinstance(state, after) and all(map(isinstance, map(_state_of, calls), repeat(before)))):
+            raise _illegal(calls, event, state)
         values = runs if results is None else records.values_of(results)
         self.records.append((event, [*map(_id_of, calls)], now, records.detail_of(state), values))
         if event in _LEAVING:
-            self._remove(calls, event, state)
+            self._remove(calls, event)
         else:
-            self._enter(calls, event, now, state)
-            if event == SEND:
-                for call, run in zip(calls, runs or (), strict=True):
+            entry = None
+            for call in calls:
+                if entry is None or entry.before is not call.latest:
+                    entry = Transition(event, now, state, call.latest)
+                call.state, call.latest = state, entry
+                self.log[call.header.target, event].append((entry, call.came_at, call.count))
+            if runs:
+                for call, run in zip(calls, runs, strict=True):
                     call.run = run
             elif event in _WITH_RESULT:
                 self._set_results(calls, event, results)
             elif event in (RETRY, REMAKE):
                 for call in calls:
                     call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
-        if self.held.calls or isinstance(state, Held):
-            for call in calls:
-                self.held.update(call)
-        for call in calls:
-            if call.header.is_followed:
-                self._tell_others(call, event, now)
+        if self.held.calls or isinstance(state, Held) or any(map(_is_followed, calls)):
+            self._tell_others(calls, event, state, now)
 
     def mark(self, call: Call, event: str, now: float, scope: Cancellation.Scope | None = None) -> None:
         """Note one of the `MARKS`, which keep the state. Raises IllegalTransitionError."""
-        _check([call], event, call.state)
+        if not isinstance(call.state, TRANSITIONS[event].before):
+            raise _illegal([call], event, call.state)
         self.records.append((event, [call.id], now, scope, None))
         call.marks += (event,)
         call.latest = Transition(event, now, call.state, call.latest, scope)
-
-    def _enter(self, calls: Sequence[Call], event: str, now: float, state: State) -> None:
-        entry = None
-        for call in calls:
-            if entry is None or entry.before is not call.latest:
-                entry = Transition(event, now, state, call.latest)
-            call.state, call.latest = state, entry
-            self.log[call.header.target, event].append((entry, call.came_at, call.count))
 
     def _set_results(self, calls: Sequence[Call], event: str, results: Sequence[Result] | None) -> None:
         for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
@@ -294,24 +297,31 @@ class CallTable:
                 self.ended += call.count
                 self.latest_ended.append(call)
 
-    def _remove(self, calls: Sequence[Call], event: str, state: State) -> None:
+    def _remove(self, calls: Sequence[Call], event: str) -> None:
         for call in calls:
             del self.calls[call.id]
-            if call.header.is_of_map:
-                self.blocks.discard(call)
-            if call.arguments:
-                self._note_files(call)
-            call.state, call.result, call.arguments = state, NO_RESULT, b""
-            if call.marks:
-                self.unread.pop(call, None)
+            if call.header.is_indexed or call.marks:
+                self._remove_from_indexes(call)
+            call.state, call.result, call.arguments = GONE, NO_RESULT, b""
         if event == FORGET:
             self.forgotten.extend(calls)
 
-    def _tell_others(self, call: Call, event: str, now: float) -> None:
-        if event not in _LEAVING:
-            self._note_change(call, is_transition=True)
-        if call.header.is_ruled:
-            self._on_ruled(call, now)
+    def _remove_from_indexes(self, call: Call) -> None:
+        if call.header.is_of_map:
+            self.blocks.discard(call)
+        if call.arguments:
+            self._note_files(call)
+        self.unread.pop(call, None)
+
+    def _tell_others(self, calls: Sequence[Call], event: str, state: State, now: float) -> None:
+        if self.held.calls or isinstance(state, Held):
+            for call in calls:
+                self.held.update(call)
+        for call in filter(_is_followed, calls):
+            if event not in _LEAVING:
+                self._note_change(call, is_transition=True)
+            if call.header.is_ruled:
+                self._on_ruled(call, now)
 
     def _note_change(self, call: Call, *, is_transition: bool) -> None:
         if self._has_ledger and call.header.is_kept:
@@ -411,13 +421,11 @@ class CallTable:
             self._add_blocks([call])
 
 
-def _check(calls: Sequence[Call], event: str, state: State) -> None:
-    before, after = TRANSITIONS[event]
-    if not isinstance(state, after):
-        raise IllegalTransitionError(f"{event!r} does not lead to {state}")
+def _illegal(calls: Sequence[Call], event: str, state: State) -> IllegalTransitionError:
     for call in calls:
-        if not isinstance(call.state, before):
-            raise IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
+        if not isinstance(call.state, TRANSITIONS[event].before):
+            return IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
+    return IllegalTransitionError(f"{event!r} does not lead to {state}")
 
 
 def _needs_arguments(call: Call, event: str) -> bool:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls import original_messages
@@ -51,6 +52,7 @@ class QueueLimits:
         self._dispatcher = dispatcher
         self._inputs = inputs
         self._rules = rules
+        self._held: Final = inputs.waiting, rules.waiting
 
     def fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
         """Return for how many new calls there is room. A call that need not wait always fits."""
@@ -58,8 +60,10 @@ class QueueLimits:
             return len(arguments)
         if header.max_waiting and not (arguments := arguments[: self._room_of_function(header)]):
             return 0
-        calls, size = self._waiting()
-        free_calls, free_bytes = self._limits.max_waiting_calls - calls, self._limits.max_waiting_bytes - size
+        free_calls, free_bytes = self._limits.max_waiting_calls, self._limits.max_waiting_bytes
+        if self._dispatcher.waiting.count or any(self._held):
+            calls, size = self._waiting()
+            free_calls, free_bytes = free_calls - calls, free_bytes - size
         if len(arguments) <= free_calls and sum(map(len, arguments)) <= free_bytes:
             return len(arguments)
         sizes = itertools.accumulate(map(len, arguments[: max(0, free_calls)]))
@@ -141,7 +145,9 @@ class Accepting:
         """Accept calls, and return the refused ones. See `CallOwner.submit`."""
         known = self._table.calls
         try:
-            self._check(header, now)
+            self._dispatcher.check(header, now)
+            if header.is_followed:
+                self._check_rules(header)
         except RaySchedError as error:
             return [(id, error) for id in ids if id not in known]
         if not header.key and not inputs and known.keys().isdisjoint(ids):
@@ -175,19 +181,35 @@ class Accepting:
     ) -> Refusals:
         if self._mode.is_draining and not (header.is_job or header.depth):
             return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
-        fitting = self._fitting(header, arguments, now, is_held=False)
-        refusals: Refusals = []
-        if fitting < len(ids):
-            refusals += zip(ids[fitting:], itertools.repeat(self._why_full(header, fitting)))
-            ids, arguments = ids[:fitting], arguments[:fitting]
-        if ids:
-            calls = self._table.add(header, ids, arguments, now, turn)
-            if header.has_files:
-                self._given.follow_table(now)
-            if header.key:
-                self._keys.add(calls[0], now)
-            refusals += self._admit(header, calls, now)
-        return refusals
+        if (fitting := self._fitting(header, arguments, now, is_held=False)) == len(ids):
+            return self._add(header, ids, arguments, now, turn) if ids else []
+        refusals: Refusals = [*zip(ids[fitting:], itertools.repeat(self._why_full(header, fitting)))]
+        return (
+            refusals + self._add(header, ids[:fitting], arguments[:fitting], now, turn)
+            if fitting
+            else refusals
+        )
+
+    def _add(
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId
+    ) -> Refusals:
+        """Add new calls to the table, and let them wait for their time, their rules or an executor."""
+        calls = self._table.add(header, ids, arguments, now, turn)
+        if header.has_files:
+            self._given.follow_table(now)
+        if header.key:
+            self._keys.add(calls[0], now)
+        if header.is_delayed or (self._mode.is_draining and not self._mode.may_start(header)):
+            for call in calls:
+                self._pauses.pause(call, self.due_at(header, now), now)
+        elif header.is_ruled:
+            for call in calls:
+                self._admission.admit(call, now)
+        elif header.is_dag and len(calls) > 1:
+            return [refusal for call in calls for refusal in self._place([call], now)]
+        else:
+            return self._place(calls, now)
+        return []
 
     def _submit_with_inputs(
         self, header: Header, id: str, arguments: bytes, inputs: tuple[str, ...], now: float, turn: CallerId
@@ -210,10 +232,9 @@ class Accepting:
 
     # --- check ---
 
-    def _check(self, header: Header, now: float) -> None:
-        """Raise RaySchedError if calls with this header must be refused."""
-        self._dispatcher.check(header, now)
-        for limit in limits_in(header.options) if header.is_followed else ():
+    def _check_rules(self, header: Header) -> None:
+        """Raise RaySchedError if calls with this header must be refused for their limits or lock."""
+        for limit in limits_in(header.options):
             self._rules.limit_named(limit)
         if header.is_ruled and header.is_continued:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
@@ -286,20 +307,7 @@ class Accepting:
             arguments = call.arguments
         self._admission.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
 
-    # --- admit ---
-
-    def _admit(self, header: Header, calls: list[Call], now: float) -> Refusals:
-        if header.is_delayed or not self._mode.may_start(header):
-            for call in calls:
-                self._pauses.pause(call, self.due_at(header, now), now)
-        elif header.is_ruled:
-            for call in calls:
-                self._admission.admit(call, now)
-        elif header.is_dag and len(calls) > 1:
-            return [refusal for call in calls for refusal in self._place([call], now)]
-        else:
-            return self._place(calls, now)
-        return []
+    # --- place ---
 
     def _place(self, calls: list[Call], now: float) -> Refusals:
         """Put new calls into their queue. If they cannot run, they leave the table again."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
@@ -67,6 +68,8 @@ class Admission:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
+        self.work: Final = table.held.calls, *inputs.work, depths.needed, pacing.lines, pacing.early
+        """While all of these are empty, nothing is due."""
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
@@ -151,12 +154,6 @@ class Admission:
         self._rules.hold(call)
 
     # --- held calls that can go on ---
-
-    @property
-    def has_work(self) -> object:
-        """True if `due_at` may be finite. This is quicker to find out."""
-        inputs, pacing = self._inputs, self._pacing
-        return self._table.held.calls or inputs.is_due or self._depths.needed or pacing.lines or pacing.early
 
     @property
     def due_at(self) -> float:

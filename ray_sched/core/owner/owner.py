@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.blobs import Blobs
@@ -126,6 +127,8 @@ class CallOwner:
         self._restoring = Restoring(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
+        self._work: Final = *admission.work, blobs.written, notices, waiting.near, executors.ahead
+        """While all of these are empty and no call waits, there is nothing to decide."""
 
     def _pass_on(self, now: float) -> None:
         """Give each notice to its part. Every method that may cause one ends with this."""
@@ -316,25 +319,23 @@ class CallOwner:
         """Return when `decide` has something to do, even if no event comes."""
         if self._has_more:
             return -math.inf
-        due_at = self._admission.due_at if self._admission.has_work else math.inf
-        waiting, ahead = self.dispatcher.waiting, self._executors.ahead
-        if waiting.count and ahead:
+        due_at = self._admission.due_at if any(self._admission.work) else math.inf
+        if not (waiting := self.dispatcher.waiting).count:
+            return due_at
+        if ahead := self._executors.ahead:
             due_at = min(due_at, ahead[0][0])
         return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
 
     def decide(self, now: float) -> None:
         """Let a slice of the held calls go on, and send the calls for which there is room."""
-        if self._admission.has_work:
+        self._has_more = False
+        if self.dispatcher.waiting.count or any(self._work):
             self.release_due(now)
-        waiting = self.dispatcher.waiting
-        if waiting.count or waiting.near or self._executors.ahead or self.blobs.written or self._notices:
             self._has_more = self.send_waiting(now)
-        else:
-            self._has_more = False
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
-        if self._admission.due_at <= now:
+        if any(self._admission.work) and self._admission.due_at <= now:
             self._admission.release_due(now)
             self._pass_on(now)
 

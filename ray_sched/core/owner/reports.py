@@ -79,7 +79,11 @@ class RunReports:
     def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
         for report in status.reports:
             if session.reports.take(report.number, status.oldest_report):
-                self._on_report(session, report, now)
+                if report.progress:
+                    self._take_progress(session, report, now)
+                self._on_answers(session, report, now)
+                if report.outcomes or report.missed:
+                    self._on_outcomes(session, report, now)
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self._sessions.send_heartbeat(session)
 
@@ -120,13 +124,10 @@ class RunReports:
 
     # --- runs ---
 
-    def _on_report(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+    def _take_progress(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         for progress in report.progress:
             if (call := self._splitting.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
-        self._on_answers(session, report, now)
-        if report.outcomes or report.missed:
-            self._on_outcomes(session, report, now)
 
     def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []

@@ -64,6 +64,8 @@ class Availability:
         self.executors: dict[Address, Executor] = {}
         self.ours: set[Address] = set()
         """The executors that take runs."""
+        self.originals: set[Address] = set()
+        """All other executors. Some may be ours, but have not said so yet."""
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
@@ -85,7 +87,7 @@ class Availability:
         """Until when executors are left out because of their utilization."""
         self.reported_at: dict[str, float] = {}
         """When an executor of each kind reported its load last."""
-        self.ahead: list[tuple[float, int, Executor]] = []
+        self.ahead: Final[list[tuple[float, int, Executor]]] = []
         """A heap of `Executor.ahead_at`."""
         self._order = itertools.count()
 
@@ -100,7 +102,8 @@ class Availability:
         executor.left_us += run_us * runs
         if is_batch:
             executor.batch_runs = len(executor.runs)
-        self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
+        if executor.left_us >= ROOM_US:  # else its room stays as it is
+            self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
         """Process the load in a status. `in_flight` is the number of sent runs that have not arrived yet.
@@ -120,6 +123,7 @@ class Availability:
             executor.set_up = frozenset(each.function for each in status.setup_times if not each.has_failed)
             self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
         self.on_runs(executor, status, in_flight, now)
+        self._update_room(executor)
 
     def on_runs(self, executor: Executor, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
         """Process the part of the load that changes with each run: see `on_load`."""
@@ -127,24 +131,25 @@ class Availability:
         for run in status.run_times:
             if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
                 self.set_run_time(run.function, run.microseconds)
-        if executor.was_idle and not in_flight:
+        runs, unfinished = executor.runs, status.open
+        if in_flight:
+            unfinished += min(in_flight, len(runs))
+        elif executor.was_idle:
             executor.was_idle, known_us = False, executor.round_trip_us
             measured_us = int((now - executor.sent_at) * 1e6) - status.last_run_age_us
             most_us = known_us * 9 // 8 + 1 if known_us else MAX_ROUND_TRIP_US
             executor.round_trip_us = max(1, min(measured_us, most_us, MAX_ROUND_TRIP_US))
-        runs = executor.runs
-        unfinished = min(in_flight, len(runs)) + status.open
-        ended = len(runs) - unfinished
-        if ended <= 0:
-            executor.others = -ended
+        if len(runs) <= unfinished:
+            executor.others = unfinished - len(runs)
             self._update_room(executor)
             return
-        for _ in range(ended):
-            executor.left_us -= runs.popleft()
-        executor.others = 0
+        may_get_room = executor.left_us >= ROOM_US or executor.others
         if executor.batch_runs:
-            executor.batch_runs -= min(ended, executor.batch_runs)
-        self._plan_ahead(executor, now)
+            executor.batch_runs = max(0, executor.batch_runs - len(runs) + unfinished)
+        executor.left_us -= sum(map(deque.popleft, itertools.repeat(runs, len(runs) - unfinished)))
+        if may_get_room:
+            executor.others = 0
+            self._plan_ahead(executor, now)
 
     def look_ahead(self, now: float, waiting: int) -> None:
         """Give room to executors whose runs should end soon, if enough calls wait.

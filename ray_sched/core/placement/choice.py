@@ -41,6 +41,11 @@ class Choice:
 
     def for_call(self, header: Header, request: Request, kind: str, takes_originals: bool) -> Executor | None:
         """Return the executor for a call; None if it has to wait."""
+        has_places = request.references or (takes_originals and header.fields.locations)
+        last = self._last_executors.get(header.name)
+        is_idle = last and last.has_room and last.kind == kind and not (last.left_us or last.setups)
+        if is_idle and self._prefers_code and not has_places:
+            return last  # it has the code
         room, free = self._table.room[kind], self._table.free[kind]
         if takes_originals and (locations := header.fields.locations):
             near = self._pick_near(room, locations) or self._pick_near(free, locations)

@@ -7,13 +7,14 @@ depth, and passes it on to the calls for which this one waits.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from ray_sched.core.calls.call import Call
 
 
 class Depths:
     def __init__(self) -> None:
-        self.needed: dict[Call, int] = {}
+        self.needed: Final[dict[Call, int]] = {}
 
     def require(self, call: Call, depth: int) -> None:
         """Note that a call of this depth waits for `call`."""

@@ -104,6 +104,7 @@ class ExecutorTable(Availability):
             if self._places_calls:
                 executor.is_ours = status.takes_runs
             (self.ours.add if status.takes_runs else self.ours.discard)(address)
+            (self.originals.discard if status.takes_runs else self.originals.add)(address)
             changed = True
         if executor.suspected and not executor.full:
             self._set_suspected(executor, False)
@@ -322,6 +323,7 @@ class ExecutorTable(Availability):
 
     def _add(self, address: Address, now: float) -> Executor:
         executor = self.executors[address] = Executor(*address, last_seen=now)
+        self.originals.add(address)
         self._departed.pop(address, None)
         return executor
 
@@ -331,6 +333,7 @@ class ExecutorTable(Availability):
         if executor is None:
             return
         self.ours.discard(address)
+        self.originals.discard(address)
         for calls in self._recent_calls:
             calls.pop(executor, None)
         self._backing_off.pop(executor, None)

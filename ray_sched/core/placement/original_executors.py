@@ -56,7 +56,7 @@ class OriginalExecutors:
     @property
     def are_known(self) -> bool:
         """True if the table has an executor that may be an original one."""
-        return len(self._table.ours) < len(self._table.executors)
+        return bool(self._table.originals)
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
         """Raise BadMessageError if a new call has only original executors, and would lose a guarantee."""

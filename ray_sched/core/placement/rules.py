@@ -123,12 +123,12 @@ class Rules:
     def __init__(self, depths: Depths) -> None:
         self.limits: dict[str, NamedLimit] = {}
         self.locks: dict[str, Lock] = {}
-        self.waiting: dict[Call, int] = {}
+        self.waiting: Final[dict[Call, int]] = {}
         """The calls that are held here, each with the size of its arguments."""
         self.bytes = 0
         self.number: dict[tuple[bool, str], int] = {}
         """How many calls are held here, by `is_dag` and name."""
-        self.new_starts: list[Start] = []
+        self.new_starts: Final[list[Start]] = []
         """The starts that are not on the disk yet. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
         """The locks that have several calls, as pairs: the negated number of calls, and the name."""

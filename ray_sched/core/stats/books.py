@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from typing import Any
 
 from ray_sched.core.calls.call import Target
-from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Ended, Sent
+from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.stats.arrivals import Arrivals
@@ -62,8 +63,10 @@ class Books:
             elif event == RETRY:
                 self._tallies.on_retried(target, logged)
             elif event == END:
-                self._tallies.on_ended(target, logged)
-                self.on_returned(target, _count_returned(logged))
+                for (before, kind), count in _ends_in(logged).items():
+                    self._tallies.on_ended(target, before, kind, count)
+                    if before is Sent and kind in _HAS_RETURNED:
+                        self.on_returned(target, count)
         self._log.clear()
         for name, times in dag_calls.items():
             functions = self._plans[name].names if name in self._plans else ()
@@ -81,11 +84,10 @@ class Books:
         self._counts.add(function, 0, 1)
 
 
-def _count_returned(ended: list[Logged]) -> int:
-    """Return how many of these calls have ended with a result from an executor."""
-    returned = 0
+def _ends_in(ended: list[Logged]) -> dict[tuple[type, int], int]:
+    """Return the number of these calls by the class of their state before the end, and by `Outcome.Kind`."""
+    counts = defaultdict[tuple[type, int], int](int)
     for entry, _, count in ended:
-        was_sent = entry.before is not None and type(entry.before.state) is Sent
-        if was_sent and isinstance(state := entry.state, Ended) and state.kind in _HAS_RETURNED:
-            returned += count
-    return returned
+        state: Any = entry.state
+        counts[type(entry.before and entry.before.state), state.kind] += count
+    return counts

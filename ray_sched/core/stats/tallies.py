@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from operator import itemgetter
+from operator import itemgetter, mul
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Target
@@ -61,27 +61,27 @@ class Tallies:
     def on_begun(self, target: Target, logged: list[Logged], *, is_handed_over: bool) -> None:
         """Count the waits of calls whose attempts have begun."""
         tally = self._of(target)
-        for entry, came_at, count in logged:
-            waited_s = entry.at - (came_at if entry.before is None else _ready_at(entry.before))
-            tally.waited_s += waited_s * count
-            if waited_s > tally.longest_wait_s:
-                tally.longest_wait_s = waited_s
+        waits_s = [
+            entry.at - (came_at if entry.before is None else _ready_at(entry.before))
+            for entry, came_at, _ in logged
+        ]
+        tally.waited_s += sum(map(mul, waits_s, map(itemgetter(2), logged)))
+        tally.longest_wait_s = max(tally.longest_wait_s, *waits_s)
         if is_handed_over:
             tally.calls += len(logged)
 
     def on_retried(self, target: Target, logged: list[Logged]) -> None:
         self._of(target).retries += len(logged)
 
-    def on_ended(self, target: Target, logged: list[Logged]) -> None:
+    def on_ended(self, target: Target, before: type, kind: int, count: int) -> None:
+        """Count calls that have ended with an `Outcome.Kind`. `before` is the class of their state until then."""
         if target.is_step:
             return
         tally = self._of(target)
-        tally.calls += count_in(logged)
-        for entry, _, count in logged:
-            if entry.before is not None and isinstance(entry.before.state, (Ended, HandedOver)):
-                tally.calls -= count  # it was counted before, and has lost its result
-            if isinstance(state := entry.state, Ended) and state.kind not in _NO_FAILURES:
-                tally.failed += count
+        if before not in (Ended, HandedOver):  # else they were counted before, and have lost their results
+            tally.calls += count
+        if kind not in _NO_FAILURES:
+            tally.failed += count
 
     def _of(self, target: Target) -> Tally:
         title = (target.step_of if target.is_step else target.name)[:MAX_NAME].partition(GENERATED_MARK)[0]

@@ -134,7 +134,7 @@ class Dispatcher:
         Raise UnknownInputError if the call can go there only after its client has replaced its futures with
         values.
         """
-        if not self._originals.are_known:
+        if not self._executors.originals:
             return
         if not header.is_dag:
             self._originals.check_function(header, self.routes[header.target].kind, now)
@@ -237,7 +237,7 @@ class Dispatcher:
         queue: CallQueue
         if not route.is_usual or header.name in self._executors.refusals:
             queue = self.functions.queue_for(call, kind, now)
-        elif header.is_step or (self._originals.are_known and not self._originals.may_run(call, kind, now)):
+        elif header.is_step or (self._executors.originals and not self._originals.may_run(call, kind, now)):
             queue = self.waiting.lanes[kind].ours
         else:  # without original executors, all clients take turns in one queue
             queue = self.waiting.lanes[kind].any

@@ -96,7 +96,7 @@ class Pacing:
     def __init__(
         self, config: Config, executors: ExecutorTable, sessions: Sessions, blobs: Blobs, inputs: Inputs
     ) -> None:
-        self.lines: dict[ProducerLine, None] = {}
+        self.lines: Final[dict[ProducerLine, None]] = {}
         self._full_bytes = config.scheduler.unread_bytes
         self._executors = executors
         self._sessions = sessions
@@ -106,7 +106,7 @@ class Pacing:
         """The line of each producer, and its entries in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
         """The line in front of each consumer or function, with the last producer that has joined it there."""
-        self.early: dict[CallerId, EarlyCalls] = {}
+        self.early: Final[dict[CallerId, EarlyCalls]] = {}
         self._ready: dict[Function, dict[Call, None]] = {}
         """Calls that have got their large inputs. Some may have started since."""
 
