@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from ray_sched.core.placement.availability import LONG_US
@@ -52,6 +53,20 @@ class Utilization:
         return min(1.0, busy_s / (now - since)) if now > since else 0.0
 
 
+@dataclass(slots=True)
+class _RunTime:
+    """How long a function usually runs. It is reported again when that leaves the two bounds."""
+
+    usual_us: float
+    is_first: bool = True
+    """True if the function has run only once."""
+    least_us: float = 0.0
+    most_us: float = 0.0
+
+
+_UNKNOWN: Final = _RunTime(LONG_US)
+
+
 class ExecutorLoad:
     def __init__(self) -> None:
         self.waits: list[int] = []
@@ -66,15 +81,12 @@ class ExecutorLoad:
         """How long each pin with a `setup` took to load. The dict is replaced, and never changed."""
         self.failed_setups: frozenset[str] = frozenset()
         """The pins whose `setup` has raised an error."""
-        self._usual_us: dict[str, float] = {}
-        self._ran_once: set[str] = set()
-        self._reported_us: dict[str, float] = {}
-        self._unreported_us: dict[str, int] = {}
+        self._run_times: dict[str, _RunTime] = {}
+        self._unreported: dict[str, _RunTime] = {}
         self._unreported_s = 0.0
         self.due_at: float | None = None
         self.is_due = False
         """True if a run has made a report due."""
-        self._has_run = False
         self._repeats = len(REPEATS_S)
         """How many of the `REPEATS_S` have been planned since the last run."""
 
@@ -84,7 +96,7 @@ class ExecutorLoad:
         return max(max(self.waits) + 1, self.async_depth) if self.waits else self.async_depth
 
     def usual_s(self, function: str) -> float:
-        return self._usual_us.get(function, LONG_US) / 1e6
+        return self._run_times.get(function, _UNKNOWN).usual_us / 1e6
 
     def late_after_s(self, function: str, calls: int = 1) -> float:
         """Return the run time after which the calls behind a function go back to their Ingress."""
@@ -94,31 +106,31 @@ class ExecutorLoad:
 
     def ran(self, function: str, seconds: float, now: float, calls: int = 1) -> None:
         """Count `calls` runs of a function, which have taken `seconds` together."""
-        self._has_run = True
         self._unreported_s += seconds
-        run_us = 1e6 * seconds / calls + OVERHEAD_US
-        if run_us > LONG_US:
-            run_us = LONG_US
-        usual = self._usual_us.get(function, run_us)
-        if function in self._ran_once:  # the first run may have loaded modules
-            self._ran_once.discard(function)
-            usual = min(usual, run_us)
-        elif function not in self._usual_us:
-            self._ran_once.add(function)
-        usual = self._usual_us[function] = usual * (run_us / usual) ** (1 - KEPT**calls)
-        reported = self._reported_us.get(function)
-        if reported is None or not reported / CHANGE <= usual <= reported * CHANGE:
-            self._unreported_us[function] = round(usual)
+        run_us = min(1e6 * seconds / calls + OVERHEAD_US, LONG_US)
+        time = self._run_times.get(function)
+        if time is None or time.is_first:
+            time = self._begin(function, run_us)
+        time.usual_us *= (run_us / time.usual_us) ** (1 - KEPT**calls)
+        if not time.least_us <= time.usual_us <= time.most_us:
+            self._unreported[function] = time
+        self._repeats = 0
+        if self._unreported_s >= REPORT_S or self._unreported:
             self.due_at, self.is_due = now, True
-        elif self._unreported_s >= REPORT_S:
-            self.due_at, self.is_due = now, True
-        if len(self._usual_us) > FUNCTIONS:
-            self._usual_us.clear()
-            self._ran_once.clear()
+
+    def _begin(self, function: str, run_us: float) -> _RunTime:
+        """Return the run time of a function after its first or second run. The first may have loaded modules."""
+        if (time := self._run_times.get(function)) is not None:
+            time.usual_us, time.is_first = min(time.usual_us, run_us), False
+            return time
+        if len(self._run_times) >= FUNCTIONS:
+            self._run_times.clear()
+        return self._run_times.setdefault(function, _RunTime(run_us))
 
     def forget_reported(self) -> None:
         """Report all run times again, in case a scheduler was restarted."""
-        self._reported_us.clear()
+        for time in [*self._run_times.values()]:
+            time.most_us = 0.0
 
     @property
     def state(self) -> tuple[object, ...]:
@@ -144,14 +156,13 @@ class ExecutorLoad:
     def fill_runs(self, status: internal.ThreadStatus, open_runs: int, now: float) -> None:
         """Put the number of runs and the changed run times into a status, and plan the next report."""
         status.open = open_runs
-        if self._unreported_us:
-            run_times, self._unreported_us = self._unreported_us, {}
-            for name, run_us in run_times.items():
-                status.run_times.add(function=name, microseconds=run_us, is_first=name in self._ran_once)
-            self._reported_us.update(run_times)
-        if self._has_run:
-            self._repeats = 0
-        self._unreported_s, self._has_run, self.is_due = 0.0, False, False
+        if self._unreported:
+            run_times, self._unreported = self._unreported, {}
+            for name, time in run_times.items():
+                run_us = round(time.usual_us)
+                status.run_times.add(function=name, microseconds=run_us, is_first=time.is_first)
+                time.least_us, time.most_us = run_us / CHANGE, run_us * CHANGE
+        self._unreported_s, self.is_due = 0.0, False
         if open_runs or self._repeats == len(REPEATS_S):
             self.due_at = None
         else:

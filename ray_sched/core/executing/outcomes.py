@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Final
 
 from ray_sched.core.calls.numbering import Outgoing
-from ray_sched.core.executing.requests import RunRequest, run_header
+from ray_sched.core.executing.requests import RunHeader, RunRequest, run_header
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -39,15 +40,17 @@ class Scheduler:
     def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
         self.address = address
         self.session = session
-        self.received = 0
+        self.received = self.saved = 0
+        """The latest run that has arrived, and the latest one that the journal names.
+
+        If a run is not in the journal, and no status has named it, the next process takes it for lost on its way.
+        """
         self.received_at = self.heard_at = self.sent_at = now
         self.open: dict[int, RunRequest] = {}
         self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
         """The unconfirmed reports, each with the runs whose outcomes it has."""
         self.next = pb.Report()
-        self.runs: list[int] = []
-        self.values: list[bytes] = []
-        """`runs` and `values` are copied into `next` when it is sent. Lists are faster than a message."""
+        """What the next report will say."""
         self.has_news = self.has_to_repeat = False
 
     def number_above(self, saved_report: int = 0) -> None:
@@ -110,6 +113,7 @@ class Outcomes:
                 ]
                 outcomes.update({(session, each.run): each for each in (*results, *report.outcomes)})
         for (session, number), outcome in outcomes.items():
+            schedulers[session].received = max(schedulers[session].received, number)
             added = schedulers[session].next.outcomes.add()
             added.CopyFrom(died if outcome is None else outcome)
             added.run = number
@@ -133,13 +137,12 @@ class Outcomes:
                 else:
                     yield from ((STARTED, session, number) for number in runs)
             yield from _small_parts(session, scheduler.next)
-            yield from map(_result, repeat(session), scheduler.runs, scheduler.values)
 
     @property
     def has_unconfirmed(self) -> bool:
         """True if an Ingress may lack an outcome."""
         return any(
-            each.runs or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
+            each.next.runs or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
             for each in self.schedulers
         )
 
@@ -147,34 +150,27 @@ class Outcomes:
 
     def on_run(self, run: pb.Run, now: float) -> list[RunRequest]:
         """Process a `Run` message, and return its new requests. Raises BadMessageError."""
-        scheduler = self._scheduler(run.session)
-        if scheduler is None:  # the Ingress has to learn the session from a status
+        if (scheduler := self._scheduler(run.session)) is None:  # the Ingress has to learn it from a status
             self.has_news = True
             return []
-        scheduler.heard_at, first, ids = now, run.first, run.ids[:]
+        scheduler.heard_at, ids, arguments = now, run.ids[:], run.arguments[:]
         if run.HasField("receipt"):
             self._on_receipt(scheduler, run)
-        if first <= scheduler.received or self.has_ended:
+        if run.first <= scheduler.received or self.has_ended:
             return []
-        numbers, arguments = range(first, first + len(ids)), run.arguments[:]
-        if len(ids) != len(arguments) or len(run.headers) not in (0, len(ids)) or numbers.stop > LAST_NUMBER:
+        numbers = range(run.first, run.first + len(ids))
+        if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
         common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
-        in_batch = [run_header(header, *common) for header in run.headers] if run.headers else None
-        headers = in_batch or repeat(run_header(run.header, *common))
-        if first > scheduler.received + 1:
-            self._miss(scheduler, scheduler.received + 1, first - 1)
+        headers = _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
+        requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
+        if run.headers or run.failures:
+            _add_details(requests, run, numbers)
+        if run.first > scheduler.received + 1:
+            self._miss(scheduler, scheduler.received + 1, run.first - 1)
         elif not ids:
             return []
         scheduler.received, scheduler.received_at = numbers.stop - 1, now
-        self._save((RECEIVED, scheduler.session, scheduler.received))
-        requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
-        if in_batch:
-            for request in requests:
-                request.batch = numbers
-        if run.failures:
-            for request, failures in zip(requests, run.failures, strict=False):
-                request.failures = failures
         scheduler.open.update(zip(numbers, requests, strict=True))
         return requests
 
@@ -211,9 +207,10 @@ class Outcomes:
 
     def start(self, request: RunRequest) -> bool:
         """Note that user code may run from now on. Return False if the run already has an outcome."""
-        request.is_started = True
-        self._save((STARTED, request.owner.session, request.number))
-        return request.number in request.owner.open
+        scheduler = request.owner
+        request.is_started, scheduler.saved = True, request.number
+        self._save((STARTED, scheduler.session, request.number))
+        return request.number in scheduler.open
 
     def succeed(self, request: RunRequest, value: bytes, following: RunRequest | None = None) -> None:
         """End a run with a result that needs no write to the store.
@@ -222,8 +219,8 @@ class Outcomes:
         """
         scheduler, number = request.owner, request.number
         if scheduler.open.pop(number, None) is not None:
-            scheduler.runs.append(number)
-            scheduler.values.append(value)
+            scheduler.next.runs.append(number)
+            scheduler.next.values.append(value)
             self.has_news = scheduler.has_news = True
             if following is not None and following.owner is scheduler:
                 following.is_started = True
@@ -292,28 +289,42 @@ class Outcomes:
         """Yield the statuses to send: the address, and the serialized fields of the session."""
         self.has_news = False
         for each in self.schedulers:
-            reports, sent = [b""], each.reports
+            if each.saved != each.received:  # the next process must not take what this one has reported
+                each.saved = each.received
+                self._save((RECEIVED, each.session, each.received))
+            sent, body = each.reports, b""
             if each.has_news:
-                report, each.next = each.next, pb.Report()
-                numbers, report.number = each.runs, sent.last + 1
-                if numbers:
-                    report.runs.extend(numbers)
-                    report.values.extend(each.values)
-                    each.runs, each.values = [], []
-                reports = [report.SerializeToString()]
-                sent.add((reports[0], numbers + [outcome.run for outcome in report.outcomes]))
-                each.sent_at = now
-            if each.has_to_repeat:
-                reports = [body for body, _ in sent.unconfirmed] or reports
-            each.has_news = each.has_to_repeat = False
+                report, each.next, each.sent_at, each.has_news = each.next, pb.Report(), now, False
+                report.number = sent.last + 1
+                body = report.SerializeToString()
+                sent.add((body, [*report.runs, *map(_run_of, report.outcomes)]))
+            age_us = min(int(max(0.0, now - each.received_at) * 1e6), 2**31)
             fields = internal.ThreadStatus(
                 session=each.session,
                 last_run=each.received,
-                last_run_age_us=min(int(max(0.0, now - each.received_at) * 1e6), 2**31),
+                last_run_age_us=age_us,
                 oldest_report=sent.oldest,
             ).SerializeToString()
-            for body in reports:
+            if each.has_to_repeat and sent.unconfirmed:
+                yield from [(each.address, fields + delimited(_REPORTS, one)) for one, _ in sent.unconfirmed]
+            else:
                 yield each.address, fields + delimited(_REPORTS, body) if body else fields
+            each.has_to_repeat = False
+
+
+def _headers_of_batch(
+    run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], str, bool]
+) -> list[RunHeader]:
+    if len(run.headers) != len(run.ids):
+        raise BadMessageError("a batch needs a header for each call")
+    return [run_header(header, *common) for header in run.headers]
+
+
+def _add_details(requests: list[RunRequest], run: pb.Run, numbers: range) -> None:
+    for request in requests if run.headers else ():
+        request.batch = numbers
+    for request, failures in zip(requests, run.failures, strict=False):
+        request.failures = failures
 
 
 def _small_parts(session: int, report: pb.Report) -> Iterator[Record]:
@@ -333,4 +344,5 @@ def _result(session: int, number: int, value: bytes) -> Record:
     return (RESULT, session, number, value) if len(value) <= MAX_SAVED_BYTES else (STARTED, session, number)
 
 
+_run_of: Final = attrgetter("run")
 _REPORTS: Final = internal.ThreadStatus.REPORTS_FIELD_NUMBER

@@ -29,6 +29,7 @@ class RunHeader(Header):
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
+        self.last_position = len(self.functions) - 1
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
         self.pin = pin
         self.dag = self.name if self.is_dag else fields.step.dag

@@ -116,7 +116,7 @@ class Receiver:
         self._process = os.getpid()
         self._left: dict[Socket, None] = {}
         """Sockets with messages that were not wanted when they arrived."""
-        self._readiness: Readiness | None = None
+        self._readiness = Readiness((), self._wake)
         work: dict[int, Callable[[bytes], None]] = {
             layout.schedule: self._on_schedule,
             layout.trigger: self._on_trigger,
@@ -150,7 +150,8 @@ class Receiver:
                     if base in work:
                         self._calls.append(socket)
             self._order = {socket: position for position, socket in enumerate(self._takers)}
-            self._readiness = Readiness(self._order, self._wake)
+            for socket in self._order:
+                self._readiness.add(socket)
         except BaseException:
             self.close()
             raise
@@ -162,7 +163,6 @@ class Receiver:
 
     def add_channel(self, channel: LocalChannel) -> None:
         """Receive the messages of an Ingress from a local channel. Any thread may call this."""
-        assert self._readiness is not None
         with contextlib.suppress(ValueError, OSError):  # the ports are closed
             self._readiness.add_stream(channel)
 
@@ -221,15 +221,14 @@ class Receiver:
     def _receive(self, timeout_s: float, calls: bool, control: bool) -> None:
         if self._closed:
             return
-        assert self._readiness is not None
         unwanted = () if calls and control else self._calls if control else self._work
-        for socket in [*self._left] if self._left else ():
-            if socket not in unwanted:
+        if self._left:
+            for socket in [each for each in self._left if each not in unwanted]:
                 del self._left[socket]
                 self._readiness.check(socket)
         self._received = 0
         sockets, woken = self._readiness.wait(timeout_s)
-        if not woken and not sockets and timeout_s:
+        if not sockets and not woken and timeout_s:
             self._readiness.check_all()  # in case an event was missed
         try:
             self._read(sockets, unwanted)
@@ -239,17 +238,17 @@ class Receiver:
 
     def _read(self, sockets: Collection[Any], unwanted: Container[Socket]) -> None:
         """Receive from these sockets, except from unwanted ones."""
-        assert self._readiness is not None
         if len(sockets) > 1:
             sockets = sorted(sockets, key=lambda each: self._order.get(each, -1))
         for socket in sockets:
             if type(socket) is LocalChannel:  # an Ingress sends only what there is room for
-                is_empty = self._receive_local(socket)
-            elif socket in unwanted:
+                self._receive_local(socket)
+                continue
+            if socket in unwanted:
                 if has_message(socket):  # this resets its descriptor
                     self._left[socket] = None
                 continue
-            elif socket is self._messages:
+            if socket is self._messages:
                 with self._reading_messages:
                     is_empty = self._receive_user_messages(BATCH)
                     self._has_user_messages = not is_empty
@@ -258,19 +257,18 @@ class Receiver:
             if not is_empty:
                 self._readiness.check(socket)
 
-    def _receive_local(self, channel: LocalChannel) -> bool:
-        """Handle what one read of a local channel brings. Returns whether no message is left."""
-        assert self._readiness is not None
-        if not (channel.received or channel.read()):
+    def _receive_local(self, channel: LocalChannel) -> None:
+        """Handle what one read of a local channel brings."""
+        received = channel.received
+        if not (received or channel.read()):
             self._readiness.remove_stream(channel)
             self._on_broken(channel)
         try:
-            while channel.received and self._take(channel, channel.received.popleft()):
+            while received and self._take(channel, received.popleft()):
                 pass
-        except BaseException:
-            self._readiness.check(channel)
-            raise
-        return not channel.received
+        finally:
+            if received:
+                self._readiness.check(channel)
 
     def _receive_batch(self, socket: Socket) -> bool:
         """Receive up to `BATCH` messages from a socket. Returns whether it is empty then."""
@@ -331,8 +329,7 @@ class Receiver:
             self._closed = True
             for socket in self._takers:
                 socket.close(0)
-            if self._readiness is not None:
-                self._readiness.close()
+            self._readiness.close()
             self._messages_changed.close()
             self._wake.close()
 

@@ -15,6 +15,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Final
 
 from ray_sched.config import Config
@@ -41,8 +42,16 @@ from ray_sched.wire.sockets import Channels, new_context
 logger = logging.getLogger(__name__)
 
 SOCKETS: Final = 64
+AT_RISK: Final = "All calls of this process fail if it dies"
+"""After an error the journal is empty, so the next process begins new sessions."""
+DUE_BYTES: Final = MAX_SAVED_BYTES // 2
+"""A status is due when the outcomes for it have this size."""
 WORK_PERIOD_S: Final = 0.2
 """Time between two reports of how far the functions are."""
+_state_of: Final = attrgetter(
+    "functions", "running", "_is_stopped", "wants_receipt", "origin", "is_departing", "is_ending"
+)
+"""The attributes that `Reports._serialize_state` reads, and that may change."""
 
 
 class Reports:
@@ -134,7 +143,7 @@ class Reports:
         with self._lock:
             count = self.outcomes.recover(self._journal.records(), died)
             self._journal.snapshot = self.outcomes.snapshot
-            self._save(None)
+            self._rewrite_journal()
             self._connect()
             if has_ended:
                 self.running = False
@@ -195,19 +204,25 @@ class Reports:
         """Report an outcome, or a result with nothing to store, with the next status."""
         size = len(outcome) if isinstance(outcome, bytes) else outcome.ByteSize()
         with self._lock:
-            if self._unsent_bytes and self._unsent_bytes + size > MAX_SAVED_BYTES:
-                self._send_status(0.0)  # the results of a batch may not fit into one message
             self._unsent_bytes += size
+            if self._unsent_bytes >= DUE_BYTES:
+                self._make_room(size)
             if isinstance(outcome, bytes):
                 self.outcomes.succeed(request, outcome)
             else:
                 self.outcomes.end(request, outcome)
-            if self._unsent_bytes >= MAX_SAVED_BYTES // 2:
-                self._load.due_at, self._load.is_due = 0.0, True
+
+    def _make_room(self, size: int) -> None:
+        """Make a status due for an outcome of this size. Those of a batch may not fit into one message."""
+        if self._unsent_bytes > max(size, MAX_SAVED_BYTES):
+            self._send_status(0.0)
+            self._unsent_bytes = size
+        if self._unsent_bytes >= DUE_BYTES:
+            self._load.due_at, self._load.is_due = 0.0, True
 
     def go_on(self, request: RunRequest, value: bytes | None, following: RunRequest | None) -> None:
         """Report a small result, if there is one, and then the start of the following request."""
-        if value is None or following is None or self._unsent_bytes >= MAX_SAVED_BYTES // 2:
+        if value is None or following is None or self._unsent_bytes >= DUE_BYTES:
             if value is not None:
                 self.end(request, value)
             if following is not None:
@@ -281,7 +296,7 @@ class Reports:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
             if not self._journal.is_complete and not self._closed:  # the disk may have room again
-                self._save(None)
+                self._rewrite_journal()
             self._state = ()  # the Ingress should read all of this status
             self._send_status(self.last_utilization, blobs)
             if self.has_mgmt:
@@ -338,10 +353,7 @@ class Reports:
         self, utilization: float, blobs: Sequence[str] = (), kept: Sequence[pb.KeptBlob] = ()
     ) -> None:
         # Usually only the runs are new. This has to be fast: the executor is idle until the Ingress knows it.
-        state = (
-            self.functions, utilization, self.running, self._is_stopped, self.wants_receipt, self.origin,
-            self.is_departing, self.is_ending, self._load.state,
-        )  # fmt: skip
+        state = _state_of(self), self._load.state, utilization
         if state != self._state or blobs or kept:
             self._state = () if blobs or kept else state
             self._serialize_state(utilization)
@@ -352,8 +364,8 @@ class Reports:
             status = message + of_session
             if blobs or kept:
                 status += _of_blobs(blob_prefix(address), blobs, kept)
-            if address in self._channels:
-                self._channels[address].send([status])  # if that fails, the numbers show what is missing
+            if channel := self._channels.get(address):
+                channel.send([status])  # if that fails, the numbers show what is missing
             else:
                 self._push(address, status)
 
@@ -382,12 +394,17 @@ class Reports:
         self._load.fill_state(status)
         self._serialized_state = status.SerializeToString()
 
-    def _save(self, record: Record | None) -> None:
-        """Add a record to the journal. With None, rewrite the journal."""
+    def _save(self, record: Record) -> None:
         try:
-            self._journal.rewrite() if record is None else self._journal.append(record)
-        except OSError as error:  # the journal is empty, so the next process begins new sessions
-            self._warnings.add("All calls of this process fail if it dies", error)
+            self._journal.append(record)
+        except OSError as error:
+            self._warnings.add(AT_RISK, error)
+
+    def _rewrite_journal(self) -> None:
+        try:
+            self._journal.rewrite()
+        except OSError as error:
+            self._warnings.add(AT_RISK, error)
 
     def _push(self, address: str, message: bytes, sockets: Channels | None = None) -> None:
         if self._closed:

@@ -317,16 +317,16 @@ class RunThread:
 
     def _open_runs(self) -> int:
         """Return how many calls run or can run now, without those that wait or are queued behind them."""
-        queued = self._queue.queued_from(self.running.least_depth) + self._parts.async_calls.starting
+        queued = self._queue.queued_from(self._load.least_depth) + self._parts.async_calls.starting
         return len(self._events) + queued + (self.running.open_runs if self.running.all else 0)
 
     # --- work ---
 
     def _next_work(self) -> Work | None:
-        if self._has_left or self._parts.stopping.is_set() or self.running.is_busy:
+        if self._has_left or self._parts.stopping.is_set() or (self.running.all and self.running.is_busy):
             return None
-        work = self._queue.next_work(self.running.least_depth)
-        return None if isinstance(work, Leave) and (self.running.all or self._parts.async_calls.all) else work
+        work = self._queue.next_work(self._load.least_depth)
+        return None if type(work) is Leave and (self.running.all or self._parts.async_calls.all) else work
 
     def _do(self, work: Work) -> None:
         if not self.running.all:
@@ -363,9 +363,10 @@ class RunThread:
         caller = nesting.Caller(0, contextlib.nullcontext, library=parts.library)
         caller.report_work = self._reports.work_done
         is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
-        self.handle_events()
+        if self._events:
+            self.handle_events()
         # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
-        is_due = (first.owner is None and not first.header.has_next) or not is_done or not self._queue.queued
+        is_due = not self._queue.queued or not is_done or (first.owner is None and not first.header.has_next)
         if is_due or parts.argument_reader.has_used:
             self._reports.status()
             parts.argument_reader.release()  # only now, because it takes time
@@ -377,11 +378,11 @@ class RunThread:
 
     def _run_batch(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
         """Run a request and those that follow it. Return False if the last one waits for something."""
-        parts, running, load, start = self._parts, self.running, self._load, self._reports.start
+        parts, running, load = self._parts, self.running, self._load
         while True:
             first = run.requests[0]
             for request in run.requests:
-                if request.owner is not None and not start(request):
+                if request.owner is not None and not self._reports.start(request):
                     request.is_cancelled = True
             function = running.begin(run)
             if is_long and self._outcomes.has_news:
@@ -391,8 +392,8 @@ class RunThread:
             if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
                 caller.program = ""  # the calls that it makes must not end with one of these programs
             try:
-                is_alone = len(running.all) == 1 and not run.batched
-                if is_alone and (of_items := self._blocks.function_of(first)) is not None:
+                is_item = first.header.is_plain_item and len(running.all) == 1 and not run.batched
+                if is_item and (of_items := self._blocks.function_of(first)) is not None:
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
                 ended = parts.runner.run(run, function)
@@ -403,7 +404,8 @@ class RunThread:
                 self._handle(Finished(run, ended))
                 return all(ended)
             if (
-                is_long
+                not self._queue.queued
+                or is_long
                 or is_worn
                 or load.is_due
                 or running.all

@@ -87,80 +87,96 @@ class Runner:
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
         """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
-        requests, first, started = run.requests, run.requests[0], running.began
-        last = len(first.header.functions) - 1
+        if run.batched:
+            return self._run_batch(run, running)
+        [request], started = run.requests, running.began
         while True:
-            for request in requests:
-                self._history.note(running.began, request.names, "{} runs", request.function)
-            results = self._results(run, running)
+            self._history.note(running.began, request.names, "{} runs", request.function)
+            result = self._result(run, request, running)
             now = time.monotonic()
-            if first.position == last or type(results[0]) is Failed:
-                break
-            self._load.ran(first.function, now - running.began, now)
-            self._endings.log_run(first, now - running.began)
-            first.follow(results[0])
+            if request.position == request.header.last_position or type(result) is Failed:
+                running.on_return()
+                return [self._end(request, result, now - running.began, now - started, now)]
+            self._load.ran(request.function, now - running.began, now)
+            self._endings.log_run(request, now - running.began)
+            request.follow(result)
             self._history.note(
-                now, first.names, "{} is done, and {} follows", running.function, first.function
+                now, request.names, "{} is done, and {} follows", running.function, request.function
             )
-            running.function, running.began = first.function, now
-        running.on_return()
-        ended, run_s = [], (now - running.began) / len(requests)
-        for request, result in zip(requests, results, strict=True):
-            if result is STARTED:
-                ended.append(True)
-            elif type(result) is Failed and isinstance(result.error, KeysMissingError):
-                self._wait_for_keys(request, result.error.keys)
-                ended.append(False)
-            else:
-                ended.append(self._endings.end(request, result, run_s, now - started))
-                self._load.ran(request.function, run_s, now)
-        return ended
+            running.function, running.began = request.function, now
 
-    def _results(self, run: Run, running: RunningFunction) -> list[Any]:
-        """Return the function's result for each request, or a `Failed`."""
+    def _run_batch(self, run: Run, running: RunningFunction) -> list[bool]:
+        for request in run.requests:
+            self._history.note(running.began, request.names, "{} runs", request.function)
+        results = self._results_of_batch(run, running)
+        now = time.monotonic()
+        running.on_return()
+        batch_s = now - running.began
+        pairs = zip(run.requests, results, strict=True)
+        return [self._end(request, result, batch_s / len(results), batch_s, now) for request, result in pairs]
+
+    def _end(self, request: RunRequest, result: Any, run_s: float, call_s: float, now: float) -> bool:
+        """End a run, unless it goes on in the event loop or has to wait. Return whether it is done."""
+        if result is STARTED:
+            return True
+        if type(result) is Failed and isinstance(result.error, KeysMissingError):
+            self._wait_for_keys(request, result.error.keys)
+            return False
+        is_done = self._endings.end(request, result, run_s, call_s)
+        self._load.ran(request.function, run_s, now)
+        return is_done
+
+    def _result(self, run: Run, request: RunRequest, running: RunningFunction) -> Any:
+        """Return the function's result for the only request of a run, a `Failed`, or `STARTED`."""
+        header = request.header
+        try:
+            function, library = self._load_function(request)
+            prepared = self._arguments.read(run, not is_plain(function))
+            if header.as_json:
+                self._convert(run, running, function, prepared)
+        except BaseException as error:
+            return Failed(error)
+        if header.has_limit and not request.position:
+            self._on_start(request)
+        self._prints.set_level(header.prints)
+        return self._result_of_call(request, function, library, prepared[0])
+
+    def _results_of_batch(self, run: Run, running: RunningFunction) -> list[Any]:
+        """Return what `_result` does for each request."""
         first = run.requests[0]
-        header = first.header
         try:
             function, library = self._load_function(first)
-            if run.batched and not _takes_batches(function, first):  # it was registered again without them
-                return [self._results(Run((request,), False), running)[0] for request in run.requests]
-            if self._async_calls.all and self._waits_for_async_calls(first, function):
-                raise KeysMissingError(())
-            prepared = self._arguments.read(run, not run.batched and not is_plain(function))
-            if run.batched or header.as_json:
-                self._convert(run, running, function, prepared)
+            if not _takes_batches(function, first):  # it was registered again without them
+                return [self._result(Run((request,), False), request, running) for request in run.requests]
+            prepared = self._arguments.read(run, False)
+            self._convert(run, running, function, prepared)
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
         for request in run.requests:
-            if request.header.has_limit and not request.position:
+            if request.header.has_limit:
                 self._on_start(request)
-        self._prints.set_level(header.prints)
-        if run.batched:
-            return self._results_of_batch(run, function, library, prepared)
-        return [self._result_of_call(first, function, library, prepared[0])]
-
-    def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
-        """Return a request's function, and its library."""
-        header = request.header
-        name = header.pin or request.function
-        try:
-            function = self._functions.get(name, header.codes[request.position], header.body)
-            return function, self._functions.library_of(name)
-        except FunctionNotFoundError as error:
-            raise NotRegisteredError(str(error)) from error
-
-    def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
-        may_wait = not _runs_in_loop(request, function) and _may_wait(request)
-        return may_wait and not self._async_calls.admits(request)
-
-    def _results_of_batch(
-        self, run: Run, function: Callable[..., Any], library: object, prepared: list[Prepared]
-    ) -> list[Any]:
+        self._prints.set_level(first.header.prints)
         with self._unlocked:
             for request, each in zip(run.requests, prepared, strict=True):
                 if self._shows_arguments and not isinstance(each, Failed):
                     self._prints.note_arguments(request, in_short(*each))
             return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
+
+    def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
+        """Return a request's function, and its library. Raises KeysMissingError if it has to wait."""
+        header = request.header
+        name = header.pin or request.function
+        try:
+            function = self._functions.get(name, header.codes[request.position], header.body)
+        except FunctionNotFoundError as error:
+            raise NotRegisteredError(str(error)) from error
+        if self._async_calls.all and self._waits_for_async_calls(request, function):
+            raise KeysMissingError(())
+        return function, self._functions.library_of(name)
+
+    def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
+        may_wait = not _runs_in_loop(request, function) and _may_wait(request)
+        return may_wait and not self._async_calls.admits(request)
 
     def _result_of_call(
         self, request: RunRequest, function: Callable[..., Any], library: object, prepared: Prepared
