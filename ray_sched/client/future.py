@@ -118,7 +118,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     # Few futures need lists for these, and each object makes garbage collection slower.
     _done_callbacks: Any = ()
     _waiting: Any = ()
-    _state, _result, _exception = PENDING, None, None
+    _result: Any = None
+    _exception: BaseException | None = None
     _outcome: tuple[Any, BaseException | None] | None = None
     """The result as an object, or the function's error."""
     locks: frozenset[str] = frozenset()
@@ -150,7 +151,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """
         # As the standard library's constructor, but with a smaller condition.
         condition: Any = _Condition()
-        self._condition, condition.waiting = condition, None
+        self._condition, condition.waiting, self._state = condition, None, PENDING
         self._receive_until = receive_until
         self._cancel = cancel
         self._is_running = is_running

@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 import functools
 import importlib.util
+import operator
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -72,6 +73,9 @@ class Place(NamedTuple):
         return cls(module, owner, name)
 
 
+_call: Final = getattr(operator, "call", operator.methodcaller("__call__"))  # the former needs Python 3.11
+
+
 class Captured:
     """What some objects refer to, directly and indirectly. Usually there is one, a function."""
 
@@ -94,9 +98,11 @@ class Captured:
         """Whether no object can change in place. Then `is_same` notices every change."""
         self.may_keep_state = False
         """Whether a call may leave something in a variable, a class or a cache."""
-        self._entries: list[tuple[Mapping[str, Any], str, Any]] = []
-        self._sizes: list[tuple[Mapping[str, Any], int]] = []
-        self._parts: list[tuple[Callable[[], Any], Any]] = []
+        self._look_ups: list[Callable[[], Any]] = []
+        self._watched: list[Any] = []
+        """What each of the `_look_ups` has returned."""
+        self._namespaces: list[Mapping[str, Any]] = []
+        self._sizes: list[int] = []
         self._seen: dict[Any, Any] = {}
         self._left = [*roots]
         own_modules.find()
@@ -114,16 +120,13 @@ class Captured:
 
     def is_same(self) -> bool:
         """Return whether all variables still refer to the same objects. Each call runs this."""
-        for variables, name, value in self._entries:
-            if variables.get(name, MISSING) is not value:
-                return False
-        for variables, size in self._sizes:
-            if len(variables) != size:
-                return False
-        for look_up, value in self._parts:  # noqa: SIM110 - twice as fast
-            if look_up() is not value:
-                return False
-        return True
+        has_same_sizes = [*map(len, self._namespaces)] == self._sizes
+        return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
+
+    def _follow(self, look_up: Callable[[], Any]) -> None:
+        """Let `is_same` notice if this function returns another object than now."""
+        self._look_ups.append(look_up)
+        self._watched.append(look_up())
 
     def _visit(self, value: Any) -> bool:
         """Follow the references of code or of an immutable container. Return False for other objects."""
@@ -174,9 +177,9 @@ class Captured:
         title = f"{function.__module__}:{function.__qualname__}"
         self._watch(vars(function), vars(function))
         for name in ("__code__", "__defaults__", "__kwdefaults__"):
-            self._parts.append((partial(getattr, function, name), getattr(function, name)))
+            self._follow(partial(getattr, function, name))
         for cell in function.__closure__ or ():
-            self._parts.append((partial(_content, cell), _content(cell)))
+            self._follow(partial(_content, cell))
         for name, value in parts_of(function).items():
             self._found(f"{title}/{name}", value, uses.local_paths.get(name.removeprefix("cell "), _WHOLE))
             is_fixed = is_code(value) or (name.startswith("default ") and type(value) in CONSTANTS)
@@ -214,8 +217,11 @@ class Captured:
 
     def _watch(self, variables: Mapping[str, Any], names: Collection[str]) -> None:
         """Let `is_same` notice new values for these names, and new names."""
-        self._sizes.append((variables, len(variables)))
-        self._entries += [(variables, name, variables[name]) for name in [*names] if not _is_special(name)]
+        self._namespaces.append(variables)
+        self._sizes.append(len(variables))
+        for name in [*names]:
+            if not _is_special(name):
+                self._follow(partial(variables.get, name, MISSING))
 
     def _read_from(self, module: ModuleType, paths: Collection[Path]) -> None:
         if not is_own(getattr(module, "__name__", "")) or module.__name__ == "__main__":
@@ -243,7 +249,7 @@ class Captured:
         place = Place(variables.get("__name__") or "", "", name)
         if (id(variables), name) not in self._seen:
             self._seen[id(variables), name] = variables
-            self._entries.append((variables, name, value))
+            self._follow(partial(variables.get, name, MISSING))
             if value is not MISSING:
                 self._found(str(place), value, ())
                 if is_own(place.module) and _is_module(variables):

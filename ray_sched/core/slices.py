@@ -48,7 +48,7 @@ class LongWork:
     def __init__(self) -> None:
         self.now = 0.0
         """The time of the present slice."""
-        self.begun: deque[_Begun] = deque()
+        self.begun: Final[deque[_Begun]] = deque()
 
     def start(
         self,

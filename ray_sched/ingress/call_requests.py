@@ -138,7 +138,7 @@ class CallRequests:
         return self._accept_later(peer, "")
 
     def _header_of(self, batch: pb.Batch, ids: list[str], size: int) -> Header:
-        """Check a batch, and return its header. `size` is that of the whole request. Raises BadMessageError."""
+        """Check a batch, and return its header. `size` is that of the request. Raises BadMessageError."""
         if not 0 < len(ids) == len({"", *ids}) - 1 == len(batch.arguments):
             raise BadMessageError("a batch needs an id of its own and arguments for each call")
         if batch.inputs and len(batch.inputs) != len(ids):

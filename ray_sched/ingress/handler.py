@@ -172,11 +172,15 @@ class CallHandler:
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
         self._effects = effects = owner.effects
         self._callers = owner.results.callers
-        # The parts say that they have work by filling these collections. A plain call leaves them empty.
-        self._for_records: Final = owner.table.changed, owner.rules.new_starts, owner.table.with_files
+        self._waiting = owner.dispatcher.waiting
         self._for_outside: Final = (
             effects.writes, effects.fallbacks, effects.probes, effects.closed, effects.removals,
         )  # fmt: skip
+        self._pending: Final = (
+            self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
+            owner.rules.new_starts, owner.blobs.to_remove, effects.to_originals, *self._for_outside,
+        )  # fmt: skip
+        """A part says that it has work by filling one of these. A plain call leaves all of them empty."""
 
     @property
     def waiting_calls(self) -> int:
@@ -190,30 +194,40 @@ class CallHandler:
 
     def due_at(self) -> float:
         """Return when `flush` has something to do."""
+        if not (self._waiting.count or any(self._pending)):
+            return self.jobs.due_at
         return -math.inf if self.work.begun else min(self.jobs.due_at, self.owner.due_at())
 
     # --- the end of a turn ---
 
     def flush(self, now: float) -> None:
         """Send the calls for which there is room, and carry out the effects of all events so far."""
-        if self.work.begun:
+        has_work = now >= self.jobs.due_at or self._waiting.count or any(self._pending) or self._out.has_work
+        if has_work:
             self.work.go_on(now)
-        if self.startup.phase is RESTORING:
-            self.executors.flush(now)
-            return
-        self.owner.decide(now)
-        if any(self._for_records) or now >= self.jobs.due_at:
-            self._record(now)
-        self._journal.save()  # only now, because the ledger may let calls leave the table
+            if self.startup.phase is RESTORING:
+                self.executors.flush(now)
+                return
+            self._decide(now)
+        self._journal.save()
         self._send(now)
-        self._follow_up(now)
+        if has_work:
+            self._follow_up(now)
+        if not self._reported and (self._dispatcher.sent != self._sent_before or self._waiting.count):
+            self._report_needed(now)  # the next heartbeat would be later
+        if self._functions.replicas.is_due and self.startup.phase is SERVING:
+            self._report_replicas(now)
 
-    def _record(self, now: float) -> None:
+    def _decide(self, now: float) -> None:
+        """Make all changes of this turn, so that the journal gets them before any message leaves."""
         owner = self.owner
+        owner.decide(now)
         if owner.table.changed or owner.rules.new_starts or now >= self.jobs.due_at:
             self.jobs.note_changes(now)
         if owner.table.with_files:
             owner.given.follow_table(now)
+        if owner.blobs.to_remove:
+            owner.blobs.flush()
 
     def save(self) -> None:
         """Write the changes of the table to the journal, all or none."""
@@ -221,23 +235,17 @@ class CallHandler:
             self._journal.save()
 
     def _send(self, now: float) -> None:
-        effects, out = self._effects, self._out
+        """Send the messages for our own programs."""
         if self._callers.unsent:
             self._callers.flush(now)
-        if self.owner.blobs.to_remove:
-            self.owner.blobs.flush()
-        if to_callers := effects.to_callers:
+        if to_callers := self._effects.to_callers:
             for address, parts in to_callers:
-                out.push(address, *parts)
+                self._out.push(address, *parts)
             to_callers.clear()
-        if to_executors := effects.to_executors:
+        if to_executors := self._effects.to_executors:
             for message in self.jobs.pass_gates(to_executors) if self._ledger.gates else to_executors:
-                out.send_typed(*message)
+                self._out.send_typed(*message)
             to_executors.clear()
-        if effects.to_originals:
-            self._send_to_originals(now)
-        if out.has_work:
-            self.executors.flush(now)
 
     def _send_to_originals(self, now: float) -> None:
         sends = self.owner.effects.to_originals
@@ -248,14 +256,14 @@ class CallHandler:
         sends.clear()
 
     def _follow_up(self, now: float) -> None:
+        if self._effects.to_originals:
+            self._send_to_originals(now)
+        if self._out.has_work:
+            self.executors.flush(now)
         if now >= self.jobs.due_at:
             self.jobs.flush(now)
         if any(self._for_outside):
             self._start_outside_work()
-        if not self._reported and (self._dispatcher.sent != self._sent_before or self.waiting_calls):
-            self._report_needed(now)  # the next heartbeat would be later
-        if self._functions.replicas.is_due and self.startup.phase is SERVING:
-            self._report_replicas(now)
 
     def _start_outside_work(self) -> None:
         """Carry out the effects on the store and on connections."""

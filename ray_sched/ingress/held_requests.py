@@ -49,7 +49,7 @@ class HeldRequests:
         """Stop tracking the requests that a delayed reply answers."""
         socket, (client, number, *_), _ = peer
         numbers = chain(*struct.iter_unpack(f"{NUMBER_BYTES}s", body)) if number == ACCEPTED else [number]
-        for key in zip(repeat(socket), repeat(client), numbers):
+        for key in zip(repeat(socket), repeat(client), numbers) if self._since else ():
             self._since.pop(key, None)
 
     def waiting_clients(self, now: float) -> list[Peer]:

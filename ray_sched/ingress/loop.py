@@ -51,8 +51,6 @@ from ray_sched.ingress.request_ports import (
     push_handler,
     reply_to,
     request_handler,
-    take_local,
-    take_local_request,
 )
 from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.ingress.stalls import Collector, TurnTimer
@@ -227,7 +225,6 @@ class IngressLoop:
             ports.LIST: self.calls.list_or(forward),
         }
         typed: dict[bytes, Handle] = {
-            message_types.SUBMIT: when_serving(requests.on_submit),
             message_types.CANCELLATION: when_serving(requests.on_cancellation),
             message_types.CREDIT: when_serving(requests.on_credit),
             message_types.CONFIRMATION: when_serving(requests.on_confirmation),
@@ -245,6 +242,9 @@ class IngressLoop:
             message_types.APPS: forward,
         }
         typed = {name: self._held.following(handle) for name, handle in typed.items()}
+        # A call's acceptance comes with the next sweep, unless it waits for the start or for the disk.
+        submit = self._held.following(requests.on_submit) if self._config.kvs.path else requests.on_submit
+        typed[message_types.SUBMIT] = when_serving(submit, self._held.following)
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handler = partial(
             request_handler, handlers.get(port, forward), self._limit(port), self.counts, self.counts.drop,
@@ -257,7 +257,7 @@ class IngressLoop:
             take = self._connections.take
         self._add(socket, handler(take))
         if port == ports.FUNCTION_CALL:
-            self._listen_locally(port, handler(take_local_request))
+            self._listen_locally(port, handler(None))
 
     def _add(self, socket: Socket, handler: Callable[[Socket, float], bool]) -> None:
         self._handlers[socket] = handler
@@ -297,7 +297,7 @@ class IngressLoop:
         limits = self._limit(port), self.counts, self.counts.drop
         self._add(connections.events, on_closed)
         self._add(socket, push_handler(port, on_status, *limits, connections.take))
-        self._listen_locally(port, push_handler(port, executors.on_status, *limits, take_local))
+        self._listen_locally(port, push_handler(port, executors.on_status, *limits, None))
 
     def _bound(self, port: ports.Port) -> Socket:
         return bind(

@@ -52,7 +52,8 @@ Handlers = dict[Any, Callable[[Any, float], bool]]
 more."""
 
 Take = Callable[[Any], "list[bytes] | None"]
-"""Returns the parts of the next message of a socket or a local channel; None if there is none."""
+"""Returns the parts of the next message of a socket; None if there is none."""
+_OnMessage = Callable[[Any, list[bytes], float], None]
 
 Peer = tuple[Socket | LocalChannel, list[bytes], bool]
 """Where a reply goes: the socket, the envelope, and whether the peer wants the reason of a refusal."""
@@ -101,25 +102,16 @@ class Limit(NamedTuple):
         )
 
 
-def take_local(channel: LocalChannel) -> list[bytes] | None:
-    return channel.received.popleft() if channel.received else None
-
-
-def take_local_request(channel: LocalChannel) -> list[bytes] | None:
-    """Return a request as a ROUTER socket does. The channel names the sender, so the identity is empty."""
-    return [b"", *channel.received.popleft()] if channel.received else None
-
-
 def request_handler(
     handle: Callable[[bytes, Peer, float], AnyReply | None],
     limit: Limit,
     counts: Counter[str],
     drop: Drop,
     before_replies: Callable[[], None] = lambda: None,
-    take: Take = take_request,
+    take: Take | None = take_request,
     typed: Mapping[bytes, Callable[[bytes, Peer, float], AnyReply | None]] = {},
 ) -> Callable[[Any, float], bool]:
-    """Return the function for a ROUTER socket with REQ peers, or for the local channels of such a port.
+    """Return the function for a ROUTER socket with REQ peers; without `take`, for its port's local channels.
 
     `handle` returns the reply, or None if it comes later. `before_replies` is called before each group of
     replies. `typed` has the handlers of our own messages (see `wire/message_types.py`).
@@ -130,6 +122,8 @@ def request_handler(
     sent = 0  # replies in this turn
 
     def on_request(socket: Any, frames: list[bytes], now: float) -> None:
+        if take is None:  # the channel names the sender, so the identity that a ROUTER socket adds is empty
+            frames.insert(0, b"")
         try:
             end = frames.index(b"", 1) + 1  # as in a REP socket, the envelope ends with the first empty frame
         except ValueError:
@@ -157,6 +151,8 @@ def request_handler(
             if len(replies) >= min(first + sent, REPLIES_TOGETHER):
                 send_replies()
 
+    handle_some = _for_one_turn(take, on_request)
+
     def send_replies() -> None:
         nonlocal sent
         before_replies()
@@ -167,7 +163,7 @@ def request_handler(
 
     def on_readable(socket: Any, now: float) -> bool:
         nonlocal usual, sent
-        has_more = _handle_some(take, on_request, socket, now)
+        has_more = handle_some(socket, now)
         if replies:
             send_replies()
             # Sending may have consumed the signal that a new message is there (see `Readiness`).
@@ -185,9 +181,9 @@ def push_handler(
     limit: Limit,
     counts: Counter[str],
     drop: Drop,
-    take: Take = take_message,
+    take: Take | None = take_message,
 ) -> Callable[[Any, float], bool]:
-    """Return the function for a PULL socket, or for the local channels of such a port."""
+    """Return the function for a PULL socket; without `take`, for the local channels of its port."""
     max_bytes = limit.max_bytes
 
     def on_message(socket: Any, frames: list[bytes], now: float) -> None:
@@ -204,13 +200,24 @@ def push_handler(
             counts["failed"] += 1
             drop(f"port_{port}", error)
 
-    return partial(_handle_some, take, on_message)
+    return _for_one_turn(take, on_message)
 
 
-def _handle_some(
-    take: Take, handle: Callable[[Any, list[bytes], float], None], socket: Any, now: float
-) -> bool:
-    """Handle the messages of a socket for one turn. Return True if there may be more."""
+def _for_one_turn(take: Take | None, handle: _OnMessage) -> Callable[[Any, float], bool]:
+    """Return a function that handles the messages of one turn, and returns True if there may be more."""
+    return partial(_handle_received, handle) if take is None else partial(_handle_taken, take, handle)
+
+
+def _handle_received(handle: _OnMessage, channel: LocalChannel, now: float) -> bool:
+    received, began, most = channel.received, time.monotonic(), MAX_MESSAGES
+    while received:
+        handle(channel, received.popleft(), now)
+        if received and (not (most := most - 1) or time.monotonic() - began > TURN_S):
+            return True
+    return False
+
+
+def _handle_taken(take: Take, handle: _OnMessage, socket: Socket, now: float) -> bool:
     began, count = time.monotonic(), 0
     while (frames := take(socket)) is not None:
         handle(socket, frames, now)

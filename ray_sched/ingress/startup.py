@@ -116,8 +116,13 @@ class Startup:
 
     # --- requests that come too early ---
 
-    def when_serving(self, handle: Handle) -> Handle:
-        """Return a handler that lets requests wait for the phase SERVING."""
+    def when_serving(
+        self, handle: Handle, around_wait: Callable[[Handle], Handle] = lambda wait: wait
+    ) -> Handle:
+        """Return a handler that lets requests wait for the phase SERVING.
+
+        `around_wait` may add to the handler of those that have to wait.
+        """
 
         def handle_later(body: bytes, peer: Peer, now: float) -> None:
             try:
@@ -126,12 +131,13 @@ class Startup:
             except RaySchedError as error:
                 self._answer(peer, refusal(error))
 
-        def handle_or_defer(body: bytes, peer: Peer, now: float) -> AnyReply | None:
-            if self.phase is SERVING and not self.deferred:
-                return handle(body, peer, now)
+        @around_wait
+        def defer(body: bytes, peer: Peer, now: float) -> None:
             later = partial(handle_later, body, peer)
             self.deferred.append(_Deferred(now + self._timeout_s, later, peer, len(body)))
-            return None
+
+        def handle_or_defer(body: bytes, peer: Peer, now: float) -> AnyReply | None:
+            return (handle if self.phase is SERVING and not self.deferred else defer)(body, peer, now)
 
         return handle_or_defer
 

@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
 from ray_sched.wire.curve import Keys
@@ -56,8 +57,6 @@ class Caller:
     """The depth of its own call."""
     make_room: Callable[..., AbstractContextManager[None]]
     """Returns a context in which the executor may run deeper calls; with the argument True, all calls."""
-    program: str = ""
-    """The id of the program that called it; "" if it has none."""
     library: Any = None
     """What functions from `Client.register` get as their first argument."""
     requests: Sequence[Any] = ()
@@ -70,6 +69,15 @@ class Caller:
     """Whether it has made a call or asked for one, so that it may wait for calls."""
     polled_at: float = math.inf
     """When it first asked whether an open call is done, or last made room for one."""
+
+    @property
+    def program(self) -> str:
+        """The id of the program that called it; "" if it has none.
+
+        A batch of several programs has none: the calls that it makes must not end with one of them.
+        """
+        programs = {program_of(request.id) for request in self.requests}
+        return programs.pop() if len(programs) == 1 else ""
 
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)

@@ -71,7 +71,8 @@ def _pair_in(body: bytes) -> tuple[str, bytes] | None:
     return None
 
 
-_PLAIN = frozenset((int, float, bool, bytes, type(None)))
+_NUMBERS = frozenset((int, float, bool, type(None)))
+_PLAIN = _NUMBERS | {bytes}
 _IN_PLAIN = _PLAIN | {str}
 _MAX_CHECKED = 100
 """Longer containers are not checked: pickling them takes long in any case."""
@@ -239,6 +240,8 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
 def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     """Serialize a number, a short text or short bytes, as `dumps` does. Return None for other objects."""
     kind = type(obj)
+    if kind in _NUMBERS and not as_json:
+        return delimited(1, pickle.dumps(obj, PROTOCOL))
     if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
         return None
     if as_json and kind is int:  # Python refuses to write very long numbers

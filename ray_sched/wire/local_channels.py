@@ -33,6 +33,7 @@ from ray_sched.wire.readiness import has_epoll
 from ray_sched.wire.sockets import HIGH_WATER_MARK
 
 LENGTH: Final = struct.Struct("<Q")
+_as_length: Final = struct.Struct("<q").pack
 READ_BYTES: Final = 1 << 16
 """The size of one read. A larger buffer would take a system call to allocate."""
 WHOLE_BYTES: Final = 1 << 11
@@ -81,7 +82,7 @@ class LocalChannel:
     def send(self, parts: Sequence[bytes]) -> bool:
         """Send a message without waiting. Returns False if the channel is broken, or too many wait in it."""
         body = Block(items=parts).SerializeToString()
-        frame = LENGTH.pack(len(body)) + body
+        frame = _as_length(len(body)) + body
         if self._unsent or len(frame) > WHOLE_BYTES:
             return self._send_in_parts(frame)
         try:
@@ -159,9 +160,9 @@ class LocalChannel:
             if self._missing is not None:
                 return self._read_rest(self._missing)
             data = self._socket.recv(READ_BYTES, _DONT_WAIT)
-            if self._start or int.from_bytes(data[:8], "little") + 8 != len(data):
+            if self._start or data[:8] != _as_length(len(data) - 8):
                 return bool(data) and self._split(self._start + data)
-            self.received.append(Block.FromString(data[8:]).items[:])  # usually, a read is one message
+            self.received.append([*Block.FromString(data[8:]).items])  # usually, a read is one message
             return True
         except BlockingIOError:
             return True

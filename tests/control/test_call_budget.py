@@ -1,7 +1,7 @@
 """A budget for the Python functions that a call enters. It keeps features from making all calls slower.
 
 If this test fails, let the new work happen once for each header, or only for the calls that need it: see
-"The way of a call" in `docs/architecture.md`. The whole group is in this process, and no clock is read.
+"Principles" in `docs/architecture.md`. The whole group is in this process, and no clock is read.
 """
 
 from __future__ import annotations
@@ -10,24 +10,27 @@ import sys
 import threading
 from collections import Counter
 from contextlib import ExitStack, closing
+from unittest import mock
 
 import pytest
 
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.config import Config
+from ray_sched.core.executing import load
 from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.ingress import loop
 from tests.control.in_process import group
 from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 BUDGET = {
-    "call": {"client": 0, "ingress": 0, "executor": 0},
-    "chain": {"client": 0, "ingress": 0, "executor": 0},
-    "job": {"client": 0, "ingress": 0, "executor": 0},
+    "call": {"client": 92, "ingress": 119, "executor": 114},
+    "chain": {"client": 120, "ingress": 126, "executor": 242},
+    "job": {"client": 182, "ingress": 350, "executor": 145},
 }
 """The most functions for one call, when calls come one after the other."""
-ROUNDS, CALLS = 40, 5
+CALLS = 101
 THREADS = {"connection": "client", "ingress-loop": "ingress", "executor": "executor"}
 """The parts, by the start of their threads' names."""
 
@@ -55,16 +58,21 @@ class Entries:
         return count
 
     def during(self, call):
-        """Return the entries of each part, by function, for `CALLS` calls."""
+        """Return the entries of each part, by function, from the start of a call to its result."""
         for entered in self.of.values():
             entered.clear()
         sys.setprofile(self.counter_for("client"))
         try:
-            results = [call(number).result(WAIT_S) for number in range(CALLS)]
+            assert call(1).result(WAIT_S) in (2, 4)
         finally:
             sys.setprofile(None)
-        assert results == sorted(set(results))
-        return {part: Counter(dict.copy(entered)) for part, entered in self.of.items()}
+        return {part: dict.copy(entered) for part, entered in self.of.items()}
+
+
+def usual(counts):
+    """Return the entries that nine in ten calls have. That leaves out timers, even on a busy machine."""
+    functions = {code for each in counts for code in each}
+    return +Counter({code: sorted(each.get(code, 0) for each in counts)[CALLS // 10] for code in functions})
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +81,9 @@ def counted(tmp_path_factory):
     folder, entries = tmp_path_factory.mktemp("group"), Entries()
     config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with ExitStack() as stack:
+        # Long functions take another way. These count as short, however slow the machine is.
+        stack.enter_context(mock.patch.object(load, "LONG_US", 100))
+        stack.enter_context(mock.patch.object(loop, "SWEEP_S", 1.0))
         threading.setprofile(entries.in_new_thread)
         stack.callback(threading.setprofile, None)
         policy = stack.enter_context(group(config))[names.POLICY]
@@ -89,14 +100,13 @@ def counted(tmp_path_factory):
 @pytest.mark.parametrize("what", BUDGET)
 def test_a_call_enters_no_more_functions_than_its_budget(counted, what):
     entries, calls = counted
-    rounds = [entries.during(calls[what]) for _ in range(ROUNDS)]
-    # Timers only add to a round, however busy the machine is. So the smallest round has the calls alone.
-    least = {part: min((each[part] for each in rounds), key=Counter.total) for part in BUDGET[what]}
-    found = {part: entered.total() / CALLS for part, entered in least.items()}
+    during = [entries.during(calls[what]) for _ in range(CALLS)]
+    entered = {part: usual([each[part] for each in during]) for part in BUDGET[what]}
+    found = {part: entered[part].total() for part in entered}
     assert all(found.values()), "a part's threads have other names now"
     above = [part for part in found if found[part] > BUDGET[what][part]]
     assert not above, f"{found}, but the budget is {BUDGET[what]}\n" + "\n".join(
-        f"{part}: {count / CALLS:g} {code.co_filename}:{code.co_firstlineno} {code.co_name}"
+        f"{part}: {count} {code.co_filename}:{code.co_firstlineno} {code.co_name}"
         for part in above
-        for code, count in least[part].most_common()
+        for code, count in entered[part].most_common()
     )

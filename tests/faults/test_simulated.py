@@ -191,7 +191,7 @@ BUGS = {
         NamedLimit, "room", " - len(self.unstarted)", "", "a rate holds"
     ),
     "enqueue does not wait for the disk": Bug(
-        CallRequests, "on_submit", "if submitted.kept and", "if False and", "when enqueue returns", DURABLE
+        CallRequests, "on_submit", "if kept and", "if False and", "when enqueue returns", DURABLE
     ),
     "a run does not wait for the disk": Bug(
         JobHandler, "pass_gates", "self.ledger.gates", "{}", "the start of an attempt", DURABLE

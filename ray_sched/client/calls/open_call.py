@@ -61,6 +61,10 @@ class OpenCall:
     held: list[bytes | Lattice | LargeResult] | None = None
     """Results that came while the call was being cancelled; None if it is not."""
     printed: dict[str, PrintedLines] | None = None
+    context: contextvars.Context | None = None
+    """The context in which the call was made, if its prints are shown."""
+    sent_at = 0.0
+    is_accepted = False
 
     def __init__(
         self,
@@ -78,10 +82,6 @@ class OpenCall:
         """How long to wait for the scheduler's reply."""
         self.register = register
         """Registers its function or DAG if that is due; None if its name is all that is known."""
-        self.sent_at = 0.0
-        self.is_accepted = False
-        self.context: contextvars.Context | None = None
-        """The context in which the call was made, if its prints are shown."""
 
     @property
     def is_own(self) -> bool:

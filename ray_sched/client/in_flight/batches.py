@@ -63,6 +63,7 @@ class Batches:
         self._has_timer = False
         self._unaccepted: set[OpenCall] = set()
         """The calls whose messages have no reply yet."""
+        self._is_slowed = False
         self._has_room = threading.Event()
         self._is_for_server = is_for_server
 
@@ -72,6 +73,7 @@ class Batches:
             return
         if not self._connection.is_in_callback() and asyncio._get_running_loop() is None:
             self._has_room.clear()
+            self._is_slowed = True
             if len(self._unaccepted) >= MAX_UNACCEPTED:
                 self._has_room.wait(SLOWED_S)
 
@@ -184,9 +186,9 @@ class Batches:
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:
-        was_full = len(self._unaccepted) >= MAX_UNACCEPTED
         self._unaccepted.difference_update(calls)
-        if was_full and len(self._unaccepted) < MAX_UNACCEPTED:
+        if self._is_slowed and len(self._unaccepted) < MAX_UNACCEPTED:
+            self._is_slowed = False
             self._has_room.set()
         refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
         for call, id in zip(calls, ids, strict=True):

@@ -71,8 +71,7 @@ class LargeArguments:
     def prepare(self, call: OpenCall) -> None:
         """Choose the place for the arguments of a call that is sent next."""
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
-        is_kept = call.options.detached and self._peer.is_durable
-        stored_bytes = LARGE_BYTES if is_kept else STORED_BYTES
+        stored_bytes = LARGE_BYTES if call.options.detached and self._peer.is_durable else STORED_BYTES
         if not call.has_files and len(call.arguments) < stored_bytes:
             call.large = None
             return

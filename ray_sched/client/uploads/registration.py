@@ -45,12 +45,13 @@ class Snapshot:
     """What a function refers to, and the program's source files, when the function is registered."""
 
     def __init__(self, function: Callable[..., Any], captured: Captured | None = None) -> None:
-        """`captured` is what the function refers to, if that is known."""
+        """`captured` is what the function refers to. Whoever gives it checks it before each call."""
         self._program = sources.version()
-        self.captured = captured if captured is not None and captured.is_same() else Captured(function)
+        self._is_checked = captured is not None
+        self.captured = captured or Captured(function)
 
     def is_current(self) -> bool:
-        return self.captured.is_same() and self._program == sources.version()
+        return (self._is_checked or self.captured.is_same()) and self._program == sources.version()
 
     @functools.cached_property
     def fingerprint(self) -> str:
@@ -76,7 +77,7 @@ class Registration:
     ) -> None:
         """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
-        `captured` is what the function refers to, if that is known.
+        For `captured` see `Snapshot`.
         """
         check_callable(function, public_name or qualified_name(function))
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
@@ -119,7 +120,8 @@ class Registration:
 
     def _is_due(self) -> bool:
         return not (
-            self._is_current()
+            self._snapshot is not None
+            and self._snapshot.is_current()
             and time.monotonic() < self._renew_at
             and self._client.calls.renewals.number == self._renewal
         )

@@ -105,8 +105,8 @@ class Callers:
                 self._send(stream, now)
 
     def flush(self, now: float) -> None:
-        while self.unsent:
-            self._send(next(iter(self.unsent)), now)
+        for stream in [*self.unsent]:
+            self._send(stream, now)
 
     def confirm(self, confirmation: pb.Confirmation, now: float) -> int:
         """Process a client's confirmation of received answers, and return the id of its stream."""

@@ -35,7 +35,7 @@ class Write(NamedTuple):
         return usual_s if self.call is None else max(usual_s, math.ceil(self.call.header.least_kept_s))
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True)
 class Effects:
     """The messages and writes that the core asks for. Whoever carries them out empties the lists.
 

@@ -56,7 +56,7 @@ class Inputs:
         """The calls that are held here, each with the number of things for which it waits."""
         self.bytes = 0
         """The size of the waiting calls' arguments."""
-        self.of: Final[dict[Call, list[Call]]] = {}
+        self.of: dict[Call, list[Call]] = {}
         """The inputs of each open call."""
         self.ended: list[Call] = []
         """The inputs that have ended. The ledger empties the list."""
@@ -77,13 +77,13 @@ class Inputs:
         return bool(self.of or self._waiters or self.waiting)
 
     @property
-    def work(self) -> tuple[Sized, ...]:
+    def pending(self) -> tuple[Sized, ...]:
         """The collections that `take_due` empties."""
         return self.due, self._blobs.settled
 
     @property
     def is_due(self) -> bool:
-        return any(self.work)
+        return any(self.pending)
 
     def take_due(self, most: int) -> Iterator[Call]:
         """Yield up to `most` calls for `check`. Some may no longer wait for inputs."""
@@ -213,7 +213,7 @@ class Inputs:
             self._blobs.on_unreachable(blob, key, now)
         is_keeping = blob is not None and self._blobs.is_keeping(blob)
         self._wait(call, [blob] if blob and is_keeping else [], now)
-        self.due += [call] * (not is_keeping)
+        self.due.extend([call] * (not is_keeping))
         return None
 
     def hold(self, call: Call, now: float) -> None:
@@ -246,7 +246,7 @@ class Inputs:
             for call in self._waiters.pop(each, ()):
                 if self.waiting.get(call):
                     self.waiting[call] = 0 if has_failed else self.waiting[call] - 1
-                    self.due += [call] * (not self.waiting[call])
+                    self.due.extend([call] * (not self.waiting[call]))
 
     def on_over(self, calls: Sequence[Call], now: float) -> None:
         """Handle calls that have ended or gone to original executors: wake waiters, and release inputs."""

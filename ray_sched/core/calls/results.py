@@ -311,7 +311,7 @@ class Results:
             elif header.is_stored or header.is_kept or call.result.is_kept:
                 self._store(call, now)
             if not header.caller and header.to.reply_to and call not in self._unwritten:
-                self._answer(header, [call], [call.answer], now)
+                self._answer(header, [call], now)
 
     def _store(self, call: Call, now: float) -> None:
         header, result = call.header, call.result

@@ -21,6 +21,7 @@ from ray_sched.core.calls.states import (
     FORGET,
     GONE,
     HAND_OVER,
+    HELD,
     HOLD,
     MARKS,
     REMAKE,
@@ -47,7 +48,6 @@ TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, float, in
 """By target and event: the transition of each call, when the call came, and how many items it had."""
 
 _id_of: Final = attrgetter("id")
-_state_of: Final = attrgetter("state")
 _is_followed: Final = attrgetter("header.is_followed")
 _LEAVING: Final = FORGET, SHELVE
 _WITH_RESULT: Final = END, STORE, HAND_OVER
@@ -253,8 +253,9 @@ class CallTable:
         Raises IllegalTransitionError, and has then changed nothing.
         """
         before, after = TRANSITIONS[event]
-        if not (isinstance(state, after) and all(map(isinstance, map(_state_of, calls), repeat(before)))):
-            raise _illegal(calls, event, state)
+        for call in calls:
+            if not (isinstance(call.state, before) and isinstance(state, after)):
+                raise _illegal(call, event, state)
         values = runs if results is None else records.values_of(results)
         self.records.append((event, [*map(_id_of, calls)], now, records.detail_of(state), values))
         if event in _LEAVING:
@@ -274,13 +275,13 @@ class CallTable:
             elif event in (RETRY, REMAKE):
                 for call in calls:
                     call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
-        if self.held.calls or isinstance(state, Held) or any(map(_is_followed, calls)):
+        if self.held.calls or state.phase is HELD or any(map(_is_followed, calls)):
             self._tell_others(calls, event, state, now)
 
     def mark(self, call: Call, event: str, now: float, scope: Cancellation.Scope | None = None) -> None:
         """Note one of the `MARKS`, which keep the state. Raises IllegalTransitionError."""
         if not isinstance(call.state, TRANSITIONS[event].before):
-            raise _illegal([call], event, call.state)
+            raise _illegal(call, event, call.state)
         self.records.append((event, [call.id], now, scope, None))
         call.marks += (event,)
         call.latest = Transition(event, now, call.state, call.latest, scope)
@@ -314,7 +315,7 @@ class CallTable:
         self.unread.pop(call, None)
 
     def _tell_others(self, calls: Sequence[Call], event: str, state: State, now: float) -> None:
-        if self.held.calls or isinstance(state, Held):
+        if self.held.calls or state.phase is HELD:
             for call in calls:
                 self.held.update(call)
         for call in filter(_is_followed, calls):
@@ -421,11 +422,10 @@ class CallTable:
             self._add_blocks([call])
 
 
-def _illegal(calls: Sequence[Call], event: str, state: State) -> IllegalTransitionError:
-    for call in calls:
-        if not isinstance(call.state, TRANSITIONS[event].before):
-            return IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
-    return IllegalTransitionError(f"{event!r} does not lead to {state}")
+def _illegal(call: Call, event: str, state: State) -> IllegalTransitionError:
+    if not isinstance(state, TRANSITIONS[event].after):
+        return IllegalTransitionError(f"{event!r} does not lead to {state}")
+    return IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
 
 
 def _needs_arguments(call: Call, event: str) -> bool:

@@ -29,16 +29,16 @@ FOR_READER: Final = -1
 class Utilization:
     def __init__(self, now: float) -> None:
         self._since = now
-        self._busy_s = 0.0
+        self._ended_s = self._taken_s = 0.0
+        """The time of all work that has ended, and the time that `take` has counted."""
         self._began: float | None = None
 
     def begin(self, now: float) -> None:
         self._began = now
 
     def end(self, now: float) -> None:
-        began, self._began = self._began, None
-        # `take` has already counted the work before `_since`.
-        self._busy_s += max(0.0, now - max(self._since, now if began is None else began))
+        if self._began is not None:
+            self._ended_s, self._began = self._ended_s + now - self._began, None
 
     @property
     def working(self) -> bool:
@@ -46,11 +46,11 @@ class Utilization:
 
     def take(self, now: float) -> float:
         """Return the busy share (0 to 1) since the last call, including work that is not finished."""
-        began, busy_s, since = self._began, self._busy_s, self._since
-        if began is not None:
-            busy_s += now - max(since, began)
-        self._since, self._busy_s = now, 0.0
-        return min(1.0, busy_s / (now - since)) if now > since else 0.0
+        total_s, began = self._ended_s, self._began
+        total_s += 0.0 if began is None else now - began
+        busy_s, period_s = total_s - self._taken_s, now - self._since
+        self._since, self._taken_s = now, total_s
+        return min(1.0, max(0.0, busy_s / period_s)) if period_s > 0 else 0.0
 
 
 @dataclass(slots=True)
@@ -119,7 +119,7 @@ class ExecutorLoad:
             self.due_at, self.is_due = now, True
 
     def _begin(self, function: str, run_us: float) -> _RunTime:
-        """Return the run time of a function after its first or second run. The first may have loaded modules."""
+        """Return the time of a function that has run once or twice. Its first run may have loaded modules."""
         if (time := self._run_times.get(function)) is not None:
             time.usual_us, time.is_first = min(time.usual_us, run_us), False
             return time

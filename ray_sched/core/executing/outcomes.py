@@ -43,7 +43,7 @@ class Scheduler:
         self.received = self.saved = 0
         """The latest run that has arrived, and the latest one that the journal names.
 
-        If a run is not in the journal, and no status has named it, the next process takes it for lost on its way.
+        To the next process, a run that neither the journal nor a status has named was lost on its way.
         """
         self.received_at = self.heard_at = self.sent_at = now
         self.open: dict[int, RunRequest] = {}
@@ -156,9 +156,9 @@ class Outcomes:
         scheduler.heard_at, ids, arguments = now, run.ids[:], run.arguments[:]
         if run.HasField("receipt"):
             self._on_receipt(scheduler, run)
-        if run.first <= scheduler.received or self.has_ended:
+        if (first := run.first) <= scheduler.received or self.has_ended:
             return []
-        numbers = range(run.first, run.first + len(ids))
+        numbers = range(first, first + len(ids))
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
         common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
@@ -166,8 +166,8 @@ class Outcomes:
         requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
         if run.headers or run.failures:
             _add_details(requests, run, numbers)
-        if run.first > scheduler.received + 1:
-            self._miss(scheduler, scheduler.received + 1, run.first - 1)
+        if first > scheduler.received + 1:
+            self._miss(scheduler, scheduler.received + 1, first - 1)
         elif not ids:
             return []
         scheduler.received, scheduler.received_at = numbers.stop - 1, now

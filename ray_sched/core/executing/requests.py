@@ -120,11 +120,8 @@ class RunRequest:
         self.owner = owner
         """The `Scheduler` of `outcomes.py` that has sent the request; None for the original protocol."""
         self.number = number
-
-    @property
-    def names(self) -> tuple[str, ...]:
+        self.names: tuple[str, ...] = id, self.function, header.dag, header.to.key
         """The names under which `ray-sched why` finds the request."""
-        return self.id, self.function, self.header.dag, self.header.to.key
 
     @property
     def size(self) -> int:
@@ -161,6 +158,7 @@ class RunRequest:
         """Go on to the next function of the chain."""
         self.position += 1
         self.function, self.given = self.header.functions[self.position], (result,)
+        self.names = self.id, self.function, *self.names[2:]
 
 
 class OriginalRequest(RunRequest):
@@ -211,10 +209,7 @@ class DagRequest(OriginalRequest):
         )  # fmt: skip
         header = pb.CallHeader(name=name, consistency=schedule.consistency, depth=schedule.depth, step=step)
         super().__init__(header, b"", entry, Destination.of_error(schedule))
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        return names_of(self.schedule)
+        self.names = names_of(schedule)
 
     def arguments(self) -> cb.Arguments:
         """Return the call's own arguments, then those from the triggers."""

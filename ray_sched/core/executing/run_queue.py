@@ -102,7 +102,8 @@ class ExecutorQueue:
         self._pins: deque[internal.PinFunction] = deque()
         self._setups: deque[internal.PinFunction] = deque()
         """The pins with `setup` that wait."""
-        self._ready: deque[RunRequest] = deque()
+        self.ready: Final[deque[RunRequest]] = deque()
+        """The requests that can run, in order."""
         self._waiting: OrderedDict[Key, _Waiting] = OrderedDict()
         """The waiting schedules, the oldest first."""
         self._orphans: OrderedDict[Key, tuple[float, list[cb.DagTrigger]]] = OrderedDict()
@@ -123,32 +124,38 @@ class ExecutorQueue:
         return bool(self._pins)
 
     @property
+    def has_other_work(self) -> object:
+        """True if `next_work` may have something besides the `ready` requests."""
+        return self._pins or self._setups or self._departing
+
+    @property
     def departing(self) -> bool:
         return self._departing
 
     @property
     def queued(self) -> int:
-        return len(self._ready)
+        return len(self.ready)
 
     def queued_from(self, depth: int) -> int:
         """Return how many queued requests have at least this depth. Any thread may call this."""
         return (
-            sum(request.header.depth >= depth for request in list(self._ready)) if depth else len(self._ready)
+            sum(request.header.depth >= depth for request in list(self.ready)) if depth else len(self.ready)
         )
 
     def take_not_started(self) -> list[RunRequest]:
         """Remove and return the queued requests that their Ingress can send elsewhere."""
         taken: list[RunRequest] = []
         kept: deque[RunRequest] = deque()
-        for request in self._ready:
+        for request in self.ready:
             may_go = request.owner is not None and not request.given
             (taken if may_go else kept).append(request)
-        self._ready = kept
+        self.ready.clear()
+        self.ready.extend(kept)
         return taken
 
     def add(self, request: RunRequest) -> None:
         """Queue a request, as `handle` does."""
-        self._ready.append(request)
+        self.ready.append(request)
 
     @property
     def waiting(self) -> int:
@@ -164,13 +171,13 @@ class ExecutorQueue:
             case ScheduleArrived(schedule, entry):
                 return self._on_schedule(schedule, entry, now)
             case RunRequest():
-                self._ready.append(event)
+                self.ready.append(event)
                 return []
             case Finished(run, ended):
                 return self._on_finished(run, ended, now)
             case KeysExist(request):
                 self._without_keys -= 1
-                self._ready.append(request)
+                self.ready.append(request)
                 return []
             case PinArrived(pin):
                 return self._on_pin(pin)
@@ -193,13 +200,13 @@ class ExecutorQueue:
 
     def next_alike(self, request: RunRequest) -> Run | None:
         """Take the next request off the queue if it has the same header."""
-        ready = self._ready
+        ready = self.ready
         is_alike = ready and ready[0].header is request.header and ready[0].batch is None
         return Run((ready.popleft(),), False) if is_alike else None
 
     def next_item(self, request: RunRequest) -> RunRequest | None:
         """Take the next item of the same block off the queue. A cancelled item stays."""
-        ready = self._ready
+        ready = self.ready
         is_alike = ready and ready[0].header is request.header and ready[0].batch is None
         return ready.popleft() if is_alike and not ready[0].is_cancelled else None
 
@@ -209,7 +216,7 @@ class ExecutorQueue:
         Only blocks whose size the Ingress has chosen count. Any thread may call this.
         """
         try:
-            request = self._ready[0]
+            request = self.ready[0]
         except IndexError:
             return False
         header, owner = request.header, request.owner
@@ -223,19 +230,19 @@ class ExecutorQueue:
         if self._pins or self._setups:
             return LoadFunction((self._pins or self._setups).popleft())
         if least_depth:
-            deep = next((request for request in self._ready if request.header.depth >= least_depth), None)
+            deep = next((request for request in self.ready if request.header.depth >= least_depth), None)
             if deep is None:
                 return None
-            batch = [each for each in self._ready if each.batch is deep.batch] if deep.batch else [deep]
+            batch = [each for each in self.ready if each.batch is deep.batch] if deep.batch else [deep]
             for request in batch:
-                self._ready.remove(request)
+                self.ready.remove(request)
             return Run(tuple(batch), bool(deep.batch) or self._is_batching(deep))
-        if self._ready:
-            first = self._ready.popleft()
+        if self.ready:
+            first = self.ready.popleft()
             if first.batch:
                 batch = [first]
-                while self._ready and self._ready[0].batch is first.batch:
-                    batch.append(self._ready.popleft())
+                while self.ready and self.ready[0].batch is first.batch:
+                    batch.append(self.ready.popleft())
                 return Run(tuple(batch), True)
             if first.header.is_step and self._is_batching(first):
                 return Run((first, *self._more_for(first)), True)
@@ -254,13 +261,13 @@ class ExecutorQueue:
         batch_key = _batch_key(first)
         batch: list[RunRequest] = []
         others: list[RunRequest] = []
-        while self._ready and first.owner is None and len(batch) + 1 < self._batch_size:
-            request = self._ready.popleft()
+        while self.ready and first.owner is None and len(batch) + 1 < self._batch_size:
+            request = self.ready.popleft()
             if request.header.is_step and request.owner is None and _batch_key(request) == batch_key:
                 batch.append(request)
             else:
                 others.append(request)
-        self._ready.extendleft(reversed(others))
+        self.ready.extendleft(reversed(others))
         return batch
 
     def _on_trigger(self, trigger: cb.DagTrigger, now: float) -> list[Effect]:
@@ -310,7 +317,7 @@ class ExecutorQueue:
             del self._waiting[key]
             by_source = {trigger.source: trigger for trigger in waiting.triggers}
             waiting.request.triggers = tuple([by_source[source] for source in wanted])
-            self._ready.append(waiting.request)
+            self.ready.append(waiting.request)
         return []
 
     def _start_next(self, waiting: _Waiting) -> None:
@@ -318,7 +325,7 @@ class ExecutorQueue:
         if waiting.triggers and not waiting.running:
             waiting.running = True
             request = waiting.request
-            self._ready.append(DagRequest(request.schedule, request.entry, (waiting.triggers.popleft(),)))
+            self.ready.append(DagRequest(request.schedule, request.entry, (waiting.triggers.popleft(),)))
 
     def _on_finished(self, run: Run, ended: Sequence[bool], now: float) -> list[Effect]:
         for request, at_end in zip(run.requests, ended, strict=True):

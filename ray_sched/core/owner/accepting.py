@@ -151,7 +151,7 @@ class Accepting:
         except RaySchedError as error:
             return [(id, error) for id in ids if id not in known]
         if not header.key and not inputs and known.keys().isdisjoint(ids):
-            return self._submit_batch(header, ids, arguments, now, turn)
+            return self._submit_batch(header, ids, arguments, now, turn, may_send=True)
         refusals: Refusals = []
         for id, own, needed in zip(ids, arguments, inputs or [()] * len(ids), strict=True):
             if id not in known:
@@ -170,28 +170,41 @@ class Accepting:
             if header.key and self._join(header, id, arguments, now):
                 return []
             if not inputs:
-                return self._submit_batch(header, [id], [arguments], now, turn)
+                return self._submit_batch(header, [id], [arguments], now, turn, may_send=False)
             self._submit_with_inputs(header, id, arguments, inputs, now, turn)
         except RaySchedError as error:
             return [(id, error)]
         return []
 
     def _submit_batch(
-        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId
+        self,
+        header: Header,
+        ids: list[str],
+        arguments: list[bytes],
+        now: float,
+        turn: CallerId,
+        may_send: bool,
     ) -> Refusals:
-        if self._mode.is_draining and not (header.is_job or header.depth):
-            return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
-        if (fitting := self._fitting(header, arguments, now, is_held=False)) == len(ids):
-            return self._add(header, ids, arguments, now, turn) if ids else []
-        refusals: Refusals = [*zip(ids[fitting:], itertools.repeat(self._why_full(header, fitting)))]
-        return (
-            refusals + self._add(header, ids[:fitting], arguments[:fitting], now, turn)
-            if fitting
-            else refusals
-        )
+        """Accept new calls without inputs. For `may_send` see `Dispatcher.place`."""
+        if self._mode.is_draining:
+            if not (header.is_job or header.depth):
+                return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
+            may_send = False
+        if (fitting := self._fitting(header, arguments, now, is_held=False)) < len(ids):
+            refusals: Refusals = [*zip(ids[fitting:], itertools.repeat(self._why_full(header, fitting)))]
+            if fitting:
+                refusals += self._add(header, ids[:fitting], arguments[:fitting], now, turn, may_send)
+            return refusals
+        return self._add(header, ids, arguments, now, turn, may_send)
 
     def _add(
-        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId
+        self,
+        header: Header,
+        ids: list[str],
+        arguments: list[bytes],
+        now: float,
+        turn: CallerId,
+        may_send: bool,
     ) -> Refusals:
         """Add new calls to the table, and let them wait for their time, their rules or an executor."""
         calls = self._table.add(header, ids, arguments, now, turn)
@@ -206,9 +219,9 @@ class Accepting:
             for call in calls:
                 self._admission.admit(call, now)
         elif header.is_dag and len(calls) > 1:
-            return [refusal for call in calls for refusal in self._place([call], now)]
+            return [refusal for call in calls for refusal in self._place([call], now, False)]
         else:
-            return self._place(calls, now)
+            return self._place(calls, now, may_send)
         return []
 
     def _submit_with_inputs(
@@ -309,10 +322,10 @@ class Accepting:
 
     # --- place ---
 
-    def _place(self, calls: list[Call], now: float) -> Refusals:
+    def _place(self, calls: list[Call], now: float, may_send: bool) -> Refusals:
         """Put new calls into their queue. If they cannot run, they leave the table again."""
         try:
-            self._dispatcher.place(calls, now, is_new=True)
+            self._dispatcher.place(calls, now, is_new=True, may_send=may_send)
         except SharedArgumentError:
             self._attempts.ask_for_arguments(calls[0], now, into_message=True)
         except RaySchedError as error:

@@ -68,7 +68,7 @@ class Admission:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
-        self.work: Final = table.held.calls, *inputs.work, depths.needed, pacing.lines, pacing.early
+        self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
         """While all of these are empty, nothing is due."""
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:

@@ -87,7 +87,7 @@ class GivenValues:
         if present is not None:
             self.of[call] = present
         if before is not None:
-            self._effects.removals += sorted(before.keys - self.keys_of(call))
+            self._effects.removals.extend(sorted(before.keys - self.keys_of(call)))
         header = call.header
         if present is None and _may_keep_files(header, before):
             self._callers.answer((header.caller, header.reply_to), [call.id], [answer_forms.FREE], now)
@@ -96,7 +96,7 @@ class GivenValues:
         """Free the values that a program has given for a `call` which has not taken them."""
         self.follow_table(now)
         if (offered := given_in(header, arguments)) is not None:
-            self._effects.removals += sorted(offered.keys - self.keys_of(call))
+            self._effects.removals.extend(sorted(offered.keys - self.keys_of(call)))
 
     def keys_of(self, call: Call | None) -> frozenset[str]:
         return self.of[call].keys if call is not None and call in self.of else frozenset()

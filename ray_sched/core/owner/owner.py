@@ -127,7 +127,7 @@ class CallOwner:
         self._restoring = Restoring(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
-        self._work: Final = *admission.work, blobs.written, notices, waiting.near, executors.ahead
+        self.pending: Final = *admission.pending, blobs.written, notices, waiting.near, executors.ahead
         """While all of these are empty and no call waits, there is nothing to decide."""
 
     def _pass_on(self, now: float) -> None:
@@ -228,7 +228,8 @@ class CallOwner:
             self._pass_on(now)
             if inputs:  # later calls of this message may need them, and decide where they should run
                 return refusals
-            self.send_waiting(now)
+            if self.dispatcher.waiting.count:
+                self.send_waiting(now)
             if not (header.max_waiting and 0 < len(refusals) < len(ids)):
                 return refusals
             # Calls that were sent at once do not wait, so further ones may fit now.
@@ -319,7 +320,7 @@ class CallOwner:
         """Return when `decide` has something to do, even if no event comes."""
         if self._has_more:
             return -math.inf
-        due_at = self._admission.due_at if any(self._admission.work) else math.inf
+        due_at = self._admission.due_at if any(self._admission.pending) else math.inf
         if not (waiting := self.dispatcher.waiting).count:
             return due_at
         if ahead := self._executors.ahead:
@@ -329,13 +330,13 @@ class CallOwner:
     def decide(self, now: float) -> None:
         """Let a slice of the held calls go on, and send the calls for which there is room."""
         self._has_more = False
-        if self.dispatcher.waiting.count or any(self._work):
+        if self.dispatcher.waiting.count or any(self.pending):
             self.release_due(now)
             self._has_more = self.send_waiting(now)
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
-        if any(self._admission.work) and self._admission.due_at <= now:
+        if any(self._admission.pending) and self._admission.due_at <= now:
             self._admission.release_due(now)
             self._pass_on(now)
 

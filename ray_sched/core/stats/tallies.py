@@ -74,7 +74,7 @@ class Tallies:
         self._of(target).retries += len(logged)
 
     def on_ended(self, target: Target, before: type, kind: int, count: int) -> None:
-        """Count calls that have ended with an `Outcome.Kind`. `before` is the class of their state until then."""
+        """Count calls that have ended with an `Outcome.Kind`, from a state of the class `before`."""
         if target.is_step:
             return
         tally = self._of(target)

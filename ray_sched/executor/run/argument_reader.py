@@ -94,7 +94,7 @@ class ArgumentReader:
 
         With `spreads`, the items of a tuple are arguments of their own.
         """
-        prepared = [self._read(request, spreads) for request in run.requests]
+        prepared = [*map(self._read, run.requests, repeat(spreads))]
         for each in prepared:
             if not isinstance(each, Failed) and any(map(isinstance, each[0], _MAY_REFER)):
                 self._resolve(prepared, run)
@@ -113,18 +113,16 @@ class ArgumentReader:
             if request.is_cancelled or request.is_unread:
                 raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
             message = request.arguments()
-            if request.header.is_causal and request.dependencies is None:
+            header, values = request.header, message.values[:]
+            if header.is_causal and request.dependencies is None:
                 request.dependencies = Dependencies(message.dependencies)
             with self._unlocked:
-                if request.header.is_dag and request.header.fields.has_files and not request.position:
-                    self._check_files(request)
-                values = message.values[:]
-                inputs = request.dag_inputs() if request.header.is_dag else message.inputs
+                inputs = self._inputs_of_chain(request) if header.is_dag else message.inputs
                 if inputs:
                     arguments = self._with_inputs(values, request, inputs)
                 else:
                     arguments = self._objects(values, request)
-                if request.header.key:
+                if header.key:
                     store_hashes(self._kvs, request, arguments)
             keywords: Sequence[str] = message.keywords or ()
             if indexes := message.indexes:
@@ -137,6 +135,11 @@ class ArgumentReader:
         except BaseException as error:
             return Failed(error)
         return arguments, keywords
+
+    def _inputs_of_chain(self, request: RunRequest) -> Mapping[str, bytes]:
+        if request.header.fields.has_files and not request.position:
+            self._check_files(request)
+        return request.dag_inputs()
 
     def _with_inputs(
         self, values: Sequence[cb.Value], request: RunRequest, inputs: Mapping[str, bytes]

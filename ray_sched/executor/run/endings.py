@@ -104,11 +104,11 @@ class Endings:
 
         Returns False if a function of the original protocol has to run again, because the result is invalid.
         """
-        error, header = NO_ERROR, request.header
+        error = NO_ERROR
         try:
             if type(result) is Failed:
                 raise result.error.with_traceback(result.traceback)
-            outcome = self._outcome(request, result, call_s >= LONG_CALL_S or header.is_long)
+            outcome = self._outcome(request, result, call_s >= LONG_CALL_S or request.header.is_long)
             self._history.note(time.monotonic(), request.names, "{} is done", request.function)
         except BaseException as raised:
             outcome, error = self._failure(request, raised)

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.executing.events import (
     AnswerPin,
@@ -57,6 +56,7 @@ MAX_QUEUED: Final = 10_000
 
 If twice as many events are queued, all messages except user messages stay there.
 """
+ALL_MESSAGES: Final = {"calls": True, "control": True}
 TICK_S: Final = 1.0
 """Period of the checks for triggers that did not come in time. No wait for messages is longer."""
 SHORT_S: Final = 0.001
@@ -99,6 +99,7 @@ class RunThread:
         self._events = parts.events.queued
         self._load = parts.load
         self._queue = parts.queue
+        self._ready = parts.queue.ready
         self._receiver = parts.receiver
         self._reports = parts.reports
         self._outcomes = parts.reports.outcomes
@@ -177,7 +178,8 @@ class RunThread:
                         self._reports.status()
                     due_at = self._load.due_at
                     self._receive(self._next_tick if due_at is None else min(due_at, self._next_tick))
-                self.handle_events()
+                if self._events:
+                    self.handle_events()
                 now = time.monotonic()
                 if now >= self._next_tick:
                     self._next_tick = now + TICK_S
@@ -188,7 +190,8 @@ class RunThread:
                         continue
                     self._do(work)
                     self._has_left = isinstance(work, Leave)
-                    self.handle_events()
+                    if self._events:
+                        self.handle_events()
                 if self._restarts:
                     self._restart_if_idle()
                 self._report_if_due()
@@ -203,19 +206,20 @@ class RunThread:
     def wanted(self) -> dict[str, bool]:
         """Return which messages may be received."""
         queued = len(self._events)
-        return {"calls": queued + self._queue.queued <= MAX_QUEUED, "control": queued <= 2 * MAX_QUEUED}
+        return {"calls": queued + len(self._ready) <= MAX_QUEUED, "control": queued <= 2 * MAX_QUEUED}
 
     def _receive(self, until: float) -> None:
         """Wait for messages, until this time at the latest."""
         timeout_s = max(0.0, until - time.monotonic())
         self._receiving += 1
         self.busy_since = None
+        wanted = self.wanted() if self._ready or self._events else ALL_MESSAGES
         try:
             with self._parts.unlocked:
                 if self._receiver.closed:
                     self._parts.stopping.wait(timeout_s)
                 else:
-                    self._receiver.receive(timeout_s, **self.wanted(), pending=self._events)
+                    self._receiver.receive(timeout_s, pending=self._events, **wanted)
         except Exception:
             # For example, the disk is full, and a call cannot be added to the journal. Other work goes on.
             if not self._parts.stopping.is_set():
@@ -235,12 +239,12 @@ class RunThread:
 
     def handle_events(self) -> None:
         """Handle the events that have arrived. The caller holds the lock."""
-        if not self._events:
-            return
-        if self._load.waits or self._load.async_depth:  # fewer calls may be able to run than were reported
-            self._load.due_at = time.monotonic()
-        for _ in range(MAX_QUEUED):
-            event = self._events.popleft()
+        events = self._events
+        if events and (self._load.waits or self._load.async_depth):
+            self._load.due_at = time.monotonic()  # fewer calls may be able to run than were reported
+        most = MAX_QUEUED
+        while events and (most := most - 1) >= 0:
+            event = events.popleft()
             if isinstance(event, RunRequest):  # by far the most
                 self._queue.add(event)
             elif isinstance(event, FunctionsChanged):
@@ -252,8 +256,6 @@ class RunThread:
                 if isinstance(event, DepartArrived) and event.is_message:
                     self._reports.was_told_to_depart = True
                 self._handle(event)
-            if not self._events:
-                return
 
     def return_calls(self) -> bool:
         """Return the queued calls to the Ingress with the next status, so that they can run elsewhere.
@@ -317,12 +319,16 @@ class RunThread:
 
     def _open_runs(self) -> int:
         """Return how many calls run or can run now, without those that wait or are queued behind them."""
-        queued = self._queue.queued_from(self._load.least_depth) + self._parts.async_calls.starting
+        queued = self._parts.async_calls.starting
+        if self._ready:
+            queued += self._queue.queued_from(self._load.least_depth)
         return len(self._events) + queued + (self.running.open_runs if self.running.all else 0)
 
     # --- work ---
 
     def _next_work(self) -> Work | None:
+        if not (self._ready or self._queue.has_other_work):
+            return None
         if self._has_left or self._parts.stopping.is_set() or (self.running.all and self.running.is_busy):
             return None
         work = self._queue.next_work(self._load.least_depth)
@@ -360,16 +366,17 @@ class RunThread:
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
             parts.original_answers.await_writes(STORE_S)
-        caller = nesting.Caller(0, contextlib.nullcontext, library=parts.library)
-        caller.report_work = self._reports.work_done
+        caller = nesting.Caller(0, contextlib.nullcontext, parts.library, report_work=self._reports.work_done)
         is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
         if self._events:
             self.handle_events()
         # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
-        is_due = not self._queue.queued or not is_done or (first.owner is None and not first.header.has_next)
-        if is_due or parts.argument_reader.has_used:
+        is_due = not self._ready or not is_done or (first.owner is None and not first.header.has_next)
+        if parts.argument_reader.has_used:
             self._reports.status()
             parts.argument_reader.release()  # only now, because it takes time
+        elif is_due:
+            self._reports.status()
         else:
             self._report_if_due()
         if not self.running.all:  # user messages are only for the functions that ran when they arrived
@@ -388,9 +395,7 @@ class RunThread:
             if is_long and self._outcomes.has_news:
                 self._reports.status()
             caller.depth, caller.make_room = function.depth, partial(running.waiting, function)
-            caller.program, caller.requests = program_of(first.id), run.requests
-            if run.batched and any(program_of(each.id) != caller.program for each in run.requests):
-                caller.program = ""  # the calls that it makes must not end with one of these programs
+            caller.requests = run.requests
             try:
                 is_item = first.header.is_plain_item and len(running.all) == 1 and not run.batched
                 if is_item and (of_items := self._blocks.function_of(first)) is not None:
@@ -399,12 +404,12 @@ class RunThread:
                 ended = parts.runner.run(run, function)
             finally:
                 running.end(function)
-            is_worn = self._is_worn(run)
+            is_worn = self._release is not None and self._is_worn(run)
             if first.owner is None or run.batched or not ended[0]:
                 self._handle(Finished(run, ended))
                 return all(ended)
             if (
-                not self._queue.queued
+                not self._ready
                 or is_long
                 or is_worn
                 or load.is_due

@@ -183,15 +183,12 @@ class Runner:
     ) -> Any:
         if isinstance(prepared, Failed):
             return prepared
-        (arguments, keywords), traceparent = prepared, request.header.traceparent
+        arguments, keywords = prepared
         with self._unlocked:
             if self._shows_arguments:
                 self._prints.note_arguments(request, in_short(arguments, keywords))
-            if traceparent and not _runs_in_loop(request, function):
-                with spans.of_run(request.function, traceparent, request.is_first) as on_error:
-                    result = self._call(request, function, library, arguments, keywords)
-                    if on_error and type(result) is Failed:
-                        on_error(result.error)
+            if request.header.traceparent and not _runs_in_loop(request, function):
+                result = self._call_in_span(request, function, library, arguments, keywords)
             else:
                 result = self._call(request, function, library, arguments, keywords)
         return self._started(request, result) if type(result) is CoroutineType else result
@@ -237,6 +234,13 @@ class Runner:
         """Return the result, a `Failed`, or a coroutine for the event loop."""
         result = call(function, library, arguments, keywords, request.header.as_json)
         return self._finished(request, result) if type(result) in UNFINISHED else result
+
+    def _call_in_span(self, request: RunRequest, *given: Any) -> Any:
+        with spans.of_run(request.function, request.header.traceparent, request.is_first) as on_error:
+            result = self._call(request, *given)
+            if on_error and type(result) is Failed:
+                on_error(result.error)
+            return result
 
     def _finished(self, request: RunRequest, result: Any) -> Any:
         if request.types and type(result) is not CoroutineType and not request.types.expects_generator:

@@ -98,16 +98,16 @@ class RunningFunctions:
 
     def begin(self, run: Run) -> RunningFunction:
         """Add a function that starts now."""
-        now, requests, header = time.monotonic(), run.requests, run.requests[0].header
-        limit_s, depth = header.time_limit_s, header.depth
-        if len(requests) > 1:
-            limit_s = max([request.header.time_limit_s for request in requests])
-            depth = max([request.header.depth for request in requests])
-        function = RunningFunction(requests[0].function, requests, depth, now, math.inf)
+        requests, first = run.requests, run.requests[0]
+        function = RunningFunction(first.function, requests, first.header.depth, time.monotonic(), math.inf)
         function.on_limit = self._on_limit
+        limit_s = first.header.time_limit_s
+        if run.batched:
+            limit_s = max([request.header.time_limit_s for request in requests])
+            function.depth = max([request.header.depth for request in requests])
         self.all.append(function)
         if limit_s:
-            function.set_limit(now + limit_s)
+            function.set_limit(function.began + limit_s)
         return function
 
     def _on_limit(self) -> None:
@@ -128,7 +128,8 @@ class RunningFunctions:
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         self.all.remove(function)
-        function.set_limit(math.inf)
+        if not function.has_returned:
+            function.on_return()
         self._load.is_late = False
         if self.all:
             self._changed.notify_all()

@@ -179,8 +179,11 @@ class Dispatcher:
         is_new: bool = False,
         first: bool = False,
         again: bool = False,
+        may_send: bool = False,
     ) -> None:
         """Put `Queued` calls with one header into their queue. With `first`, they go to its front.
+
+        With `may_send`, a call with nothing to wait for goes where `send_waiting` would send it.
 
         Pass DAG calls, and calls with inputs, one at a time. A DAG call that is placed `again` was meant for
         our executors, and waits until they are back.
@@ -197,13 +200,31 @@ class Dispatcher:
             queue = self.waiting.lanes[route.kind].ours
         else:
             return
+        run_us = self._work_us(route.functions)
         if not header.depth:
-            self._reserves[route.kind].note(call.turn, self._work_us(route.functions), now)
+            self._reserves[route.kind].note(call.turn, run_us, now)
+        if may_send and len(calls) == 1 and self._has_room_at_once(header, queue):
+            self._send_alone(queue, call, route, run_us, now)
+            return
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         if header.is_of_map and type(queue) is FunctionQueue:
             calls = [item for each in calls for item in self.splitting.into_items(each, now)]
         self.waiting.add(queue, calls, first)
+
+    def _has_room_at_once(self, header: Header, queue: CallQueue) -> object:
+        """Return whether one of our executors would take a new call from its queue right away."""
+        if self.waiting.count or self._inputs.of or self._executors.originals or header.is_of_map:
+            return False
+        return type(queue) is CallQueue and self._executors.room[queue.kind].available.items
+
+    def _send_alone(self, queue: CallQueue, call: Call, route: Route, run_us: int, now: float) -> None:
+        try:
+            executor = self._choose(queue, call, self._request_of(call, route, queue.kind), run_us, now)
+            assert executor is not None
+            self._send_runs([call], route, executor, run_us, now)
+        except RaySchedError as error:
+            self._notices.append(Unsendable(call, error))
 
     def _is_chain_for_ours(self, call: Call, route: Route, is_new: bool, again: bool, now: float) -> bool:
         """Return True if one of our executors will run a whole DAG.

@@ -335,7 +335,7 @@ class Pacing:
         del self.lines[line]
         for call in line.calls:
             self._leave(call)
-        self._inputs.due += [call for call in line.calls if isinstance(call.state, NeedsInputs)]
+        self._inputs.due.extend([call for call in line.calls if isinstance(call.state, NeedsInputs)])
 
     def _leave(self, call: Call) -> None:
         line, keys = self._places.pop(call)
