@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from typing import Any
 
 import pytest
 
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
+from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S, Dispatcher
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -279,3 +280,23 @@ def test_a_blocked_executor_gets_no_calls_even_if_some_go_to_overloaded_ones(ove
     with pytest.raises(NoResourcesError):
         group.call("d")
     assert group.receivers("f") == set()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_call_that_skips_the_queue_goes_where_it_would_have_gone(seed, monkeypatch) -> None:
+    def sent_in_a_random_run() -> list[tuple[list[str], list[int]]]:
+        group, rng, sent = Group(3), random.Random(seed), []
+        group.table.set_run_time("f", rng.choice([50, 5000]))
+        for number in range(60):
+            busy = [tid for tid in range(3) if group.nodes[tid].open]
+            if busy and rng.random() < 0.55:
+                runs = group.finish(rng.choice(busy))
+            else:
+                runs = group.call(id=str(number), depth=rng.choice([0, 0, 1]))
+            sent.append((ids(runs), group.tids(runs)))
+        return sent
+
+    without_queue = sent_in_a_random_run()
+    monkeypatch.setattr(Dispatcher, "_has_room_at_once", lambda *_: False)
+    assert sent_in_a_random_run() == without_queue
+    assert sum(len(each) for each, _ in without_queue) > 15
