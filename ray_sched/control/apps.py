@@ -218,7 +218,7 @@ class Apps:
         wanted = {}
         for release in self._table.in_state(SERVING):
             settings = release.settings
-            least = max([settings.min_executors, *(each.replicas for each in release.functions)])
+            least = releases.least_executors(release)
             most = settings.max_executors or None
             for starting in self._table.of(release.app, STARTING):
                 most = self._left_to_lender.get(kind_of(starting), most)

@@ -95,6 +95,12 @@ def kind_of(release: AppRelease) -> str:
     return kinds.of_release(release.app, release.number)
 
 
+def least_executors(release: AppRelease) -> int:
+    """Return how many executors a serving release keeps. One replica is the default, so it asks for none."""
+    replicas = [each.replicas for each in release.functions if each.replicas > 1]
+    return max([release.settings.min_executors, *replicas])
+
+
 def check_app(app: str) -> None:
     """Raise BadMessageError if an app cannot have this name."""
     if not re.fullmatch(r"\w[\w.-]{0,62}", app):

@@ -113,3 +113,9 @@ def test_a_removed_app_keeps_its_number_while_it_drains() -> None:
 def test_wrong_settings_say_what_is_allowed(wrong: dict[str, object], error: str) -> None:
     with pytest.raises(BadMessageError, match=error):
         releases.check_settings(ReleaseSettings(**{"modules": ["shop"], "timeout_s": 1, **wrong}))
+
+
+@pytest.mark.parametrize(("minimum", "replicas", "least"), [(0, 1, 0), (1, 1, 1), (0, 2, 2), (3, 2, 3)])
+def test_a_setup_alone_does_not_raise_the_minimum_of_an_app(minimum: int, replicas: int, least: int) -> None:
+    settings, functions = ReleaseSettings(min_executors=minimum), [DeployedFunction(replicas=replicas)]
+    assert releases.least_executors(AppRelease(settings=settings, functions=functions)) == least
