@@ -14,7 +14,10 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
+import click
+
 from ray_sched.cli import group_status
+from ray_sched.cli.restored_tokens import keep_revoked
 from ray_sched.config import Config
 from ray_sched.errors import KvsError, NotRunningError
 from ray_sched.kvs.shared_file import SUFFIXES, is_open, kept_closed, mark_as_copy
@@ -62,7 +65,7 @@ def write_backup(store: str, file: str) -> int:
 
 
 def restore_backup(file: str, store: str) -> str:
-    """Replace a store by a copy of `file`. Raises KvsError.
+    """Replace a store by a copy of `file`, without the call tokens that it has revoked. Raises KvsError.
 
     Returns the name under which the earlier store is kept with its log; "" if there was none.
     """
@@ -72,12 +75,15 @@ def restore_backup(file: str, store: str) -> str:
     try:
         _check_target(source, target)
         with _copy_beside(source, target) as draft, kept_closed(target):
+            note = keep_revoked(target, draft)
             earlier = _link_aside(target)
             # After a kill between these steps, there is the earlier store, or a refusal, or the backup.
             _remove(f"{target}-journal")
             os.replace(draft, target)
             for suffix in ("-shm", "-wal"):
                 _remove(target + suffix)
+        if note:
+            click.echo(note, err=True)
         return earlier
     except (OSError, sqlite3.OperationalError) as error:
         raise KvsError(f"cannot restore {target}: {_reason(error)}") from error

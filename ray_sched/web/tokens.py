@@ -32,6 +32,8 @@ RECORDS: Final = "ray_sched/tokens/"
 """Prefix of the store keys of records. The token's name follows."""
 INDEX: Final = "ray_sched/token_names"
 """The store key of a set with all names that were ever used."""
+REVOKED: Final = "ray_sched/revoked_tokens/"
+"""Prefix of the store keys that mark revoked tokens for `ray-sched restore`. `NAME/ID` follows."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w-]{0,62}", re.ASCII)
 _TOKEN: Final = re.compile(rf"rs\.({_NAME.pattern})\.[\w-]+", re.ASCII)
 _CALL_ID: Final = re.compile(rf"\w{{{ID_LENGTH}}}-(t[0-9a-f]+)-\d+", re.ASCII)
@@ -64,7 +66,8 @@ def _hash(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def _parsed(stored: bytes | None) -> CallToken | None:
+def record_in(stored: bytes | None) -> CallToken | None:
+    """Return the record in a value of the store, if it has one."""
     try:
         return CallToken(**json.loads(stored)) if stored else None
     except (ValueError, TypeError):  # somebody else has written it
@@ -92,14 +95,16 @@ def all_tokens(kvs: KvsClient) -> list[CallToken]:
     """Return the records, sorted by name. Raises KvsError."""
     index = kvs.get(INDEX)
     names = sorted(each.decode() for each in index.values) if isinstance(index, SetLattice) else []
-    return [record for name in names if (record := _parsed(kvs.get_bytes(RECORDS + name)))]
+    return [record for name in names if (record := record_in(kvs.get_bytes(RECORDS + name)))]
 
 
 def revoke_token(kvs: KvsClient, name: str) -> None:
     """Remove a token. Raises BadMessageError if there is no such token, and KvsError."""
-    if not _NAME.fullmatch(name) or not kvs.get_bytes(RECORDS + name):
+    if not _NAME.fullmatch(name) or not (stored := kvs.get_bytes(RECORDS + name)):
         raise BadMessageError(f"there is no token {name[:100]!r}: `ray-sched token list` lists the tokens")
     kvs.remove(RECORDS + name)
+    if (record := record_in(stored)) is not None:
+        kvs.put_bytes(f"{REVOKED}{name}/{record.id}", b"1")
 
 
 # --- for the server ---
@@ -109,7 +114,7 @@ class CallTokens:
     """Checks call tokens, in the thread of the event loop. All methods raise KvsError, TimedOutError."""
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
-        self._records = WatchedValues(kvs, config.kvs_host, _parsed)
+        self._records = WatchedValues(kvs, config.kvs_host, record_in)
         self._apps = WatchedValues(kvs, config.kvs_host, _apps_by_function)
         self._apps_key = table_key(config.kvs.host, config.group_name)
 

@@ -8,10 +8,12 @@ import sqlite3
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -23,6 +25,7 @@ from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import open_shared
+from ray_sched.web import tokens
 from tests.blobs.test_shared_memory import CONTAINER
 from tests.kvs.test_formats import FILES
 from tests.kvs.test_shared_file import assert_refused, beside, keys, killed, use
@@ -218,3 +221,45 @@ def test_a_group_without_a_file_here_is_refused(
     group = SimpleNamespace(handles=answers, ask=lambda *_: answers)
     monkeypatch.setattr(group_status, "attached", lambda config: nullcontext(group))
     assert message in error(tmp_path / "copy")
+
+
+@contextmanager
+def token_store(path: Path) -> Iterator[Any]:
+    """Yield a store with the methods of the client that the commands for tokens use."""
+    with closing(Store(str(path))) as store:
+        yield SimpleNamespace(
+            get=store.get,
+            put=store.put,
+            remove=store.remove,
+            get_bytes=lambda key: getattr(store.get(key), "value", None),
+            put_bytes=lambda key, value: store.put(key, LWW(1, value)),
+        )
+
+
+def test_a_restore_does_not_bring_back_revoked_tokens(path: Path) -> None:
+    def restored(copy: str, store: Path = path) -> tuple[list[str], str]:
+        result = CliRunner().invoke(main, ["restore", str(path.with_name(copy)), "--kvs-path", str(store)])
+        assert result.exit_code == 0, result.output
+        with token_store(store) as kvs:
+            return [each.name for each in tokens.all_tokens(kvs)], result.stderr
+
+    for day, names in ("monday", ["kept", "leaked", "renewed", "unmarked"]), ("tuesday", ["late"]):
+        with token_store(path) as kvs:
+            for name in names:
+                tokens.new_token(kvs, name, ["f"])
+        write_backup(str(path), str(path.with_name(day)))
+    with token_store(path) as kvs:
+        for name in "leaked", "renewed", "late":
+            tokens.revoke_token(kvs, name)
+        tokens.new_token(kvs, "renewed", ["f"])
+        kvs.remove(tokens.RECORDS + "unmarked")  # as older versions revoke
+    assert restored("monday") == (["kept"], "These call tokens stay revoked: leaked, renewed, unmarked.\n")
+    assert restored("tuesday")[0] == ["kept"]
+
+    names, warning = restored("monday", path.with_name("on another machine"))
+    assert (
+        len(names) == 4 and "kept, leaked, renewed, unmarked" in warning and "Revoke those again" in warning
+    )
+    with token_store(fresh := path.with_name("fresh")):
+        pass
+    assert restored("monday", fresh)[0] == names
