@@ -236,10 +236,10 @@ def arguments_function(title_and_signature: tuple[str, inspect.Signature]) -> An
     dag, signature = title_and_signature
     signature = signature.replace(return_annotation=signature.empty)
 
-    def ray_sched_arguments(library: object, *given: Any) -> Any:
-        if len(given) != len(signature.parameters):
+    def ray_sched_arguments(library: object, /, *given: Any, **named: Any) -> Any:
+        if named or len(given) != len(signature.parameters):
             try:
-                bound = signature.bind(*given)
+                bound = signature.bind(*given, **named)
             except TypeError as error:
                 raise TypeError(f"DAG {dag!r}: {error}") from None
             bound.apply_defaults()

@@ -25,6 +25,7 @@ UNIONS: Final = (typing.Union, types.UnionType)
 _OF_GENERATORS: Final = (
     abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator,
 )  # fmt: skip
+_OF_FIELDS: Final = ("title", "description", "examples", "json_schema_extra", "discriminator")
 
 
 class _Written(NamedTuple):
@@ -70,10 +71,46 @@ def callers_signature(
         found = _evaluated(annotation, variables)
         return _item_of_batch(found) if takes_batches or written.takes_batches else found
 
-    parameters = [each.replace(annotation=type_of(each.annotation)) for each in signature.parameters.values()]
+    parameters = [_with_type(each, type_of(each.annotation)) for each in signature.parameters.values()]
     if parameters and parameters[0].kind != inspect.Parameter.VAR_POSITIONAL:
         parameters = parameters[written.left_out :]
     return signature.replace(parameters=parameters, return_annotation=type_of(signature.return_annotation))
+
+
+def field_of(parameter: inspect.Parameter) -> Any:
+    """Return a parameter's default if that is a `pydantic.Field(...)`, else None."""
+    fields = sys.modules.get("pydantic.fields")
+    return parameter.default if fields and isinstance(parameter.default, fields.FieldInfo) else None
+
+
+def _with_type(parameter: inspect.Parameter, annotation: Any) -> inspect.Parameter:
+    """Return a parameter with an annotation. The constraints and texts of its `Field` are added to that."""
+    if (field := field_of(parameter)) is not None:
+        described = sys.modules["pydantic.fields"].Field(
+            **{name: getattr(field, name) for name in _OF_FIELDS}
+        )
+        annotation = typing.Annotated[
+            (annotation if is_known(annotation) else Any, *field.metadata, described)
+        ]
+    return parameter.replace(annotation=annotation)
+
+
+def is_generator(function: Any) -> bool:
+    """Return whether what executors call was written with `yield`."""
+    written = _written(function).function
+    return inspect.isgeneratorfunction(written) or inspect.isasyncgenfunction(written)
+
+
+def alternatives_of(annotation: Any) -> list[Any]:
+    """Return the members of a union without their `Annotated`. Another type is its only member."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return alternatives_of(arguments[0])
+    return (
+        [each for member in arguments for each in alternatives_of(member)]
+        if origin in UNIONS
+        else [annotation]
+    )
 
 
 def is_known(annotation: Any) -> bool:

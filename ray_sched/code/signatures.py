@@ -7,15 +7,32 @@ import copy
 import inspect
 import json
 import sys
+import typing
 from collections.abc import Mapping
+from types import GenericAlias
 from typing import Any, Final
 
-from ray_sched.code.annotations import EMPTY, callers_signature, doc_of, is_known, names_in, result_of
+from ray_sched.code.annotations import (
+    EMPTY,
+    alternatives_of,
+    callers_signature,
+    doc_of,
+    field_of,
+    is_generator,
+    is_known,
+    item_of_generator,
+    names_in,
+    result_of,
+)
 from ray_sched.code.type_outlines import OutlineReader, OutlineWriter, is_json_constant
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION, Traits
+from ray_sched.serialization.values import is_sent_as_bytes
 
 SIGNATURES: Final = "ray_sched/signatures/"
 """Prefix of the store keys of signatures. The function's name follows."""
+
+JSON, BYTES, ITEMS, ANYTHING = "json", "bytes", "items", "anything"
+"""What a function may send: JSON, bytes or an image, the items of a generator, or any of these."""
 
 _MAX_TEXT: Final = 2000
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -26,8 +43,9 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
 
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
     `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; the `result`'s
-    schema; and the `definitions` to which schemas refer. A schema is empty if the type is not known. A class
-    has `is_class`, too. Functions without a signature have "".
+    schema; the `definitions` to which schemas refer; and what the function `sends`, which older versions
+    did not write. A schema is empty if the type is not known. A class has `is_class`, too. Functions without
+    a signature have "".
 
     A process that has not imported pydantic writes `outlines` of the types, and `with_schemas` makes the
     schemas later. `names` are those from `names_in`, if they are known.
@@ -37,12 +55,18 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
     if signature is None:
         return ""
     described: dict[str, Any] = {
-        "text": str(signature)[:_MAX_TEXT],
+        "text": str(signature.replace(parameters=[*map(_as_shown, signature.parameters.values())]))[
+            :_MAX_TEXT
+        ],
         "doc": " ".join(doc_of(function).partition("\n\n")[0].split())[:_MAX_TEXT],
         "parameters": [_described(parameter) for parameter in signature.parameters.values()],
         "result": {},
+        "sends": [ITEMS] if is_generator(function) else _sent_by(signature.return_annotation),
     }
-    types = [*(each.annotation for each in signature.parameters.values()), result_of(signature)]
+    result = result_of(signature)
+    if described["sends"] == [ITEMS]:
+        result = _list_of_items(signature.return_annotation)
+    types = [*(each.annotation for each in signature.parameters.values()), result]
     if any(map(is_known, types)) and "pydantic" in sys.modules:
         _add_schemas(described, types, names)
     elif any(map(is_known, types)):
@@ -72,18 +96,68 @@ def traits_in(signature: bytes) -> Traits:
         return ORIGINAL_FUNCTION
 
 
+def first_takes_bytes(described: Mapping[str, Any]) -> bool:
+    """Return whether a body can be the first argument of a parsed signature. This needs no pydantic."""
+    try:
+        first = described["parameters"][0]
+        if "outlines" not in described:
+            return first["kind"].startswith("POSITIONAL") and is_bytes(first["schema"])
+        outline = described["outlines"]["types"][0]
+        ways = outline[1:] if outline[0] == "union" else [outline]
+        return first["kind"].startswith("POSITIONAL") and ["standard", "builtins", "bytes"] in ways
+    except (LookupError, TypeError):  # any client can write any signature
+        return False
+
+
+def is_bytes(schema: Any) -> bool:
+    """Return whether a schema is that of `bytes`, alone or in a union."""
+    if not isinstance(schema, dict):
+        return False
+    return schema.get("format") == "binary" or any(map(is_bytes, schema.get("anyOf", ())))
+
+
+def _sent_by(annotation: Any) -> list[str]:
+    return sorted({_kind_of_result(each) for each in alternatives_of(annotation)})
+
+
+def _kind_of_result(annotation: Any) -> str:
+    if not is_known(annotation):
+        return ANYTHING
+    if item_of_generator(annotation) is not EMPTY:
+        return ITEMS
+    is_bytes = annotation in (bytes, bytearray, memoryview) or is_sent_as_bytes(annotation)
+    return BYTES if is_bytes else JSON
+
+
+def _list_of_items(annotation: Any) -> Any:
+    """Return the type of all items of a generator. Bytes and images are `data:` URLs there."""
+    item = item_of_generator(annotation)
+    return list if item is EMPTY or BYTES in _sent_by(item) else GenericAlias(list, item)
+
+
+def _as_shown(parameter: inspect.Parameter) -> inspect.Parameter:
+    """Return a parameter without the long text of its `Field`."""
+    if (field := field_of(parameter)) is None:
+        return parameter
+    default = field.default if field.default is None or is_json_constant(field.default) else ...
+    return parameter.replace(annotation=typing.get_args(parameter.annotation)[0], default=default)
+
+
 def _described(parameter: inspect.Parameter) -> dict[str, Any]:
+    field = field_of(parameter)
+    default = parameter.default if field is None else field.default
+    is_required = default is EMPTY if field is None else field.is_required()
     return {
         "name": parameter.name,
         "kind": parameter.kind.name,
-        "required": parameter.default is EMPTY and parameter.kind not in _VARIADIC,
-        "schema": {"default": parameter.default} if is_json_constant(parameter.default) else {},
+        "required": is_required and parameter.kind not in _VARIADIC,
+        "schema": {"default": default} if is_json_constant(default) else {},
     }
 
 
 def _add_schemas(described: dict[str, Any], types: list[Any], names: Mapping[str, Any]) -> None:
     """Add schemas to a signature. `types` has the parameters' types, and then the result's."""
-    from ray_sched.code.json_types import schemas_of
+    from ray_sched.code.json_schemas import schemas_of
 
     schemas, described["definitions"] = schemas_of(types[:-1], types[-1], names)
     described["result"] = schemas.pop()

@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ray_sched.code.annotations import UNIONS, is_known
+from ray_sched.serialization.json_arrays import ARRAY_CLASSES, name_of
 
 Outline = list[Any]
 _ANY: Final[Outline] = ["any"]
@@ -60,6 +61,8 @@ class OutlineWriter:
     def _of_class(self, cls: type, arguments: tuple[Any, ...]) -> Outline:
         if cls.__module__ in _STANDARD:
             return ["standard", cls.__module__, cls.__name__, *map(self.outline, arguments)]
+        if name_of(cls) in ARRAY_CLASSES:
+            return ["array", name_of(cls)]
         if not (issubclass(cls, enum.Enum) or dataclasses.is_dataclass(cls) or hasattr(cls, "__total__")):
             return _ANY
         if cls not in self._places:
@@ -120,6 +123,9 @@ class OutlineReader:
             cls = getattr(importlib.import_module(parts[0]), parts[1])
             if isinstance(cls, type):
                 return types.GenericAlias(cls, tuple(map(self.type_of, parts[2:]))) if parts[2:] else cls
+        if sort == "array" and parts[0] in ARRAY_CLASSES:  # only its name counts
+            module, _, name = parts[0].partition(".")
+            return type(name, (), {"__module__": module})
         if sort == "union":
             return typing.Union[tuple(map(self.type_of, parts))]  # noqa: UP007  # their number varies
         if sort == "literal" and parts:

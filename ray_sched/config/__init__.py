@@ -28,7 +28,8 @@ def setting(
 ) -> Any:
     """Return a dataclass field with a description and the allowed values. The default is always allowed.
 
-    `kind` is the value's meaning: `address`, `file`, `folder`, `name`, `policy`, `ray address` or `size`.
+    `kind` is the value's meaning: `address`, `file`, `folder`, `name`, `origin`, `policy`, `ray address` or
+    `size`.
     """
     allowed = {"choices": choices, "minimum": minimum, "maximum": maximum, "kind": kind}
     if default == {}:
@@ -282,6 +283,12 @@ class WebConfig:
         "short",
         "What the page shows of the arguments of calls: their beginning (`short`), or nothing (`hidden`).",
         choices=("short", "hidden"),
+    )
+    origins: tuple[str, ...] = setting(
+        (),
+        "Origins whose pages may [call functions](http.md#pages-of-other-origins) with a call token, such as "
+        "`https://shop.example`; `*`: all.",
+        kind="origin",
     )
 
 

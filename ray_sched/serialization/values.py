@@ -6,6 +6,7 @@ not the actors of the control plane.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
 import functools
@@ -22,6 +23,7 @@ from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrow_arrays import read_array
+from ray_sched.serialization.json_arrays import is_pandas, rows_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited, original_error, parse
 
@@ -34,6 +36,15 @@ MAX_TEXT: Final = MAX_ERROR_BYTES // 10
 """The most characters of an error's text that are sent."""
 PROTOCOL: Final = 4
 """The highest pickle protocol that all original programs can read. Those on Python 3.8 or later write 5."""
+ANY_BYTES: Final = "application/octet-stream"
+_MEDIA_TYPES: Final = {
+    b"\x89PNG\r\n\x1a\n": "image/png",
+    b"\xff\xd8\xff": "image/jpeg",
+    b"GIF87a": "image/gif",
+    b"GIF89a": "image/gif",
+    b"%PDF-": "application/pdf",
+}
+MEDIA_TYPES_OF_BYTES: Final = (ANY_BYTES, *dict.fromkeys(_MEDIA_TYPES.values()))
 _STRINGS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 _BYTES = frozenset({"SHORT_BINBYTES", "BINBYTES", "BINBYTES8"})
 _WITHOUT_EFFECT = frozenset({"PROTO", "FRAME", "MEMOIZE", "BINPUT", "LONG_BINPUT"})
@@ -136,6 +147,12 @@ def from_value(value: cb.Value) -> Any:
         return read_array(body)
     if value.type == cb.BYTES:
         return body
+    if value.type == cb.FORM:
+        fields = [
+            each.body if each.type == cb.BYTES else each.body.decode()
+            for each in parse(cb.Arguments, body).values
+        ]
+        return fields[0] if len(fields) == 1 else fields
     if value.type == cb.JSON:
         try:
             return json.loads(body)
@@ -180,6 +197,16 @@ def to_json_value(obj: Any) -> cb.Value:
     return cb.Value(body=text.encode(), type=cb.JSON)
 
 
+def media_type_of(body: bytes) -> str:
+    """Return the media type of bytes. Types that a browser could run are never guessed."""
+    return next((kind for start, kind in _MEDIA_TYPES.items() if body.startswith(start)), ANY_BYTES)
+
+
+def data_url_of(body: bytes) -> str:
+    """Return bytes as the text that stands for them within JSON."""
+    return f"data:{media_type_of(body)};base64,{base64.b64encode(body).decode()}"
+
+
 def is_sent_as_bytes(obj: Any) -> bool:
     """Return whether `to_json_value` takes an object for bytes or an image."""
     return isinstance(obj, _BYTES_TYPES) or hasattr(obj, "_repr_png_") or hasattr(obj, "savefig")
@@ -196,7 +223,9 @@ def json_of(obj: Any) -> str:
 
 
 def plain_of(obj: Any) -> Any:
-    """Return a list or a number for what pydantic does not know: arrays and their items. Raises TypeError."""
+    """Return a list or a number for an array, its item, or a data frame. Raises TypeError."""
+    if is_pandas(obj):
+        return rows_of(obj)
     if not hasattr(obj, "tolist"):
         raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
     is_time = getattr(getattr(obj, "dtype", None), "kind", "") in ("M", "m")  # or it loses its unit

@@ -1,7 +1,8 @@
 """Access control for the HTTP server.
 
 The server accepts requests with the group's token, from its own page or from programs. A call token
-(`tokens.py`) reaches only the routes that this module names.
+(`tokens.py`) reaches only the routes that this module names. Pages of the origins in `web.origins` may use
+call tokens, and nothing else.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qs
 
+from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
-from ray_sched.web import tokens
+from ray_sched.web import forms, tokens
+from ray_sched.web.openapi import OWN_PARAMETERS
 from ray_sched.web.problems import ProblemError
 from ray_sched.web.tokens import CallToken, CallTokens
 
@@ -24,7 +28,8 @@ HEADERS: Final = "ray_sched.headers"
 HEALTH: Final = "/healthz"
 """The only path that needs no token. Load balancers ask for it, with any Host header."""
 _FOR_CALL_TOKENS: Final = ("wait", "timeout_s")
-"""The parameters that a call token may give. The others would replace the options of the function."""
+"""Our own parameters that a call token may give. The others would replace the options of the function."""
+_OF_CALLS: Final = ("/functions/", "/calls/")
 _HEADERS: Final = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; "
@@ -46,12 +51,19 @@ class Access:
     because browsers send cookies to all ports of a host.
     """
 
-    def __init__(self, app: ASGIApp, token: str, host: str, port: int, call_tokens: CallTokens) -> None:
+    def __init__(self, app: ASGIApp, config: Config, call_tokens: CallTokens) -> None:
         self._app = app
         self._call_tokens = call_tokens
-        self._token = token.encode()
-        self._is_loopback = ipaddress.ip_address(host).is_loopback
-        self._cookie = f"ray_sched_{port}"
+        self._token = config.web.token.encode()
+        self._is_loopback = ipaddress.ip_address(config.web_host).is_loopback
+        self._cookie = f"ray_sched_{config.web.port}"
+        self._for_other_origins = CORSMiddleware(
+            self._serve_other_origin,
+            allow_origins=config.web.origins,
+            allow_methods=("GET", "POST"),
+            allow_headers=("*",),
+            expose_headers=("Location", "Retry-After"),
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = scope[HEADERS] = {
@@ -67,18 +79,44 @@ class Access:
                     message["headers"].append((b"set-cookie", cookie.encode()))
             await send(message)
 
-        call_token = None
+        app, call_token = self._app, None
         try:
-            if scope["path"] != HEALTH:
-                self._check_origin(headers)
+            forms.check_count(scope["query_string"])
+            if scope["path"] != HEALTH and self._is_from_other_origin(scope["path"], headers):
+                app = self._for_other_origins
+            elif scope["path"] != HEALTH:
                 call_token = await self._check_call_token(scope, _bearer(headers))
                 sets_cookie = call_token is None and self._check_token(scope["query_string"], headers)
         except ProblemError as problem:
-            extra = {"WWW-Authenticate": "Bearer"} if problem.status == 401 else None
-            await problem.response(extra)(scope, receive, send_safely)
-            return
+            app = _refusal(problem)
         tokens.current.set(call_token)
-        await self._app(scope, receive, send_safely)
+        await app(scope, receive, send_safely)
+
+    def _is_from_other_origin(self, path: str, headers: dict[str, str]) -> bool:
+        """Return whether a page of `web.origins` has asked. Raises ProblemError for other sites' pages."""
+        try:
+            self._check_origin(headers)
+        except ProblemError:
+            origin = headers.get("origin")
+            if not (
+                origin and path.startswith(_OF_CALLS) and self._for_other_origins.is_allowed_origin(origin)
+            ):
+                raise
+            return True
+        return False
+
+    async def _serve_other_origin(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve a request within the middleware, so that its page can read a refusal, too."""
+        app = self._app
+        try:
+            if (call_token := await self._check_call_token(scope, _bearer(scope[HEADERS]))) is None:
+                raise ProblemError(
+                    401, "a page of another origin needs a call token: see `ray-sched token new`"
+                )
+            tokens.current.set(call_token)
+        except ProblemError as problem:
+            app = _refusal(problem)
+        await app(scope, receive, send)
 
     async def _check_call_token(self, scope: Scope, given: str) -> CallToken | None:
         """Return the call token of a request, or None. Raises ProblemError for what the token may not do."""
@@ -90,7 +128,7 @@ class Access:
             raise ProblemError(503, "the token cannot be checked now: try again") from None
         if token is not None and (query := scope["query_string"]):
             for name in parse_qs(query.decode("latin-1"), keep_blank_values=True):
-                if name not in _FOR_CALL_TOKENS:
+                if name in OWN_PARAMETERS and name not in _FOR_CALL_TOKENS:
                     raise ProblemError(403, f"this token may not give the parameter {name[:100]!r}")
         return token
 
@@ -109,7 +147,9 @@ class Access:
         site = headers.get("sec-fetch-site")
         if site is not None:  # a browser says so itself, also behind a proxy that changes the host
             if site not in ("same-origin", "none"):
-                raise ProblemError(403, "requests from other sites are not allowed")
+                raise ProblemError(
+                    403, "requests from other sites are not allowed: see the setting web.origins"
+                )
             return
         host = headers.get("host", "")
         if "x-forwarded-for" in headers or "x-forwarded-host" in headers:
@@ -144,6 +184,10 @@ class Access:
 
     def _is_token(self, given: str) -> bool:
         return hmac.compare_digest(given.encode(), self._token)
+
+
+def _refusal(problem: ProblemError) -> ASGIApp:
+    return problem.response({"WWW-Authenticate": "Bearer"} if problem.status == 401 else None)
 
 
 def _bearer(headers: dict[str, str]) -> str:

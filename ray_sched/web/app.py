@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
@@ -33,8 +33,11 @@ from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web import history, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
+from ray_sched.web.app_health import SharedAnswer, is_failing
+from ray_sched.web.arguments import CallReader, RequestParts
+from ray_sched.web.event_streams import EVENTS, event, event_stream
 from ray_sched.web.group_view import GroupView
-from ray_sched.web.http_calls import Call, HttpCalls, dag_call, end_of, function_call, is_set, state_of
+from ray_sched.web.http_calls import Call, HttpCalls, end_of, is_set, json_of_state, state_of
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
@@ -51,9 +54,6 @@ _LIMIT: Final = 1000
 _CANCEL_S: Final = 30.0
 """Time that a request waits for the end of the call that it cancels."""
 _OPEN: Final = (WAITING, RUNNING)
-
-_PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS)
-"""The query parameters of a call."""
 
 _LAST: Final = "last"
 """The id of a call's last event."""
@@ -96,7 +96,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         },
     )
     app.router.redirect_slashes = False
-    return Access(app, config.web.token, config.web_host, config.web.port, CallTokens(config, calls.kvs))
+    return Access(app, config, CallTokens(config, calls.kvs))
 
 
 def _on_problem(request: Request, error: Exception) -> Response:
@@ -122,21 +122,25 @@ class _Pages:
         self._address = f"http://{config.web_host}:{config.web.port}"
         self._signatures = Signatures(calls.kvs)
         self._live = Live(view, self._signatures.of)
-        self._report = ""
+        self._report = b""
         self._reported_at = 0.0
         self._lock = asyncio.Lock()
-        self._health: asyncio.Future[bool] | None = None
-        self._health_at = 0.0
+        self._takes_calls = SharedAnswer(lambda: view.takes_calls())  # noqa: PLW0108
 
     # --- for programs ---
 
     async def call_function(self, request: Request) -> Response:
-        content_type = request.scope[HEADERS].get("content-type", "")
-        call = function_call(request.path_params["name"], await self._body(request), content_type)
-        return await self._call(request, call)
+        return await self._call(request, await self._read_call(request, is_dag=False))
 
     async def call_dag(self, request: Request) -> Response:
-        return await self._call(request, dag_call(request.path_params["name"], await self._body(request)))
+        return await self._call(request, await self._read_call(request, is_dag=True))
+
+    async def _read_call(self, request: Request, is_dag: bool) -> Call:
+        scope = request.scope
+        sent = RequestParts(
+            await self._body(request), scope[HEADERS].get("content-type", ""), scope["query_string"]
+        )
+        return await CallReader(request.path_params["name"], is_dag, self._calls).call(sent)
 
     async def _call(self, request: Request, call: Call) -> Response:
         waits, timeout_s = _waiting(request)
@@ -153,7 +157,7 @@ class _Pages:
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
     async def call_state(self, request: Request) -> Response:
-        return JSONResponse(await self._state(request.path_params["id"]))
+        return _state_response(await self._state(request.path_params["id"]))
 
     async def _state(self, call_id: str) -> dict[str, Any]:
         """Return the state of a call. Raises ProblemError if it is unknown, and NotRunningError."""
@@ -194,9 +198,10 @@ class _Pages:
             return Response(status_code=204)  # this status stops it
         first = await self._state(call_id)
         # Clients other than browsers parse the events themselves, and expect only `data` lines.
-        is_browser = "text/event-stream" in request.headers.get("accept", "")
+        accept = request.headers.get("accept", "")
+        is_browser = EVENTS in accept
 
-        async def events() -> AsyncIterator[str]:
+        async def events() -> AsyncIterator[bytes]:
             state = first
             yield _state_event(state, is_browser)
             if state["state"] not in _OPEN:
@@ -215,7 +220,7 @@ class _Pages:
                 if any(state.get(name) != before.get(name) for name in ("state", "attempts", "progress")):
                     yield _state_event(state, is_browser)
 
-        return _event_stream(events())
+        return event_stream(events(), accept)
 
     async def cancel_call(self, request: Request) -> Response:
         call_id = request.path_params["id"]
@@ -225,7 +230,7 @@ class _Pages:
             await self._calls.cancel(call_id)
             await is_set(ended, _CANCEL_S)
             state = await self._state(call_id)
-        return JSONResponse(state)
+        return _state_response(state)
 
     async def retry(self, request: Request) -> Response:
         call_id = request.path_params["id"]
@@ -233,12 +238,17 @@ class _Pages:
         return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
 
     async def health(self, request: Request) -> Response:
-        """Answer a health check. It needs no token, so the Ingress is asked at most once a second."""
-        now = time.monotonic()
-        if self._health is None or (self._health.done() and now - self._health_at > _PERIOD_S):
-            self._health, self._health_at = asyncio.ensure_future(self._ask(self._view.takes_calls)), now
-        takes_calls = await asyncio.shield(self._health)
-        return JSONResponse({"takes_calls": takes_calls}, 200 if takes_calls else 503)
+        """Answer a health check. It needs no token, so it shows no errors, and seldom asks the actors."""
+        answer: dict[str, Any] = {"takes_calls": await self._takes_calls.get()}
+        if answer["takes_calls"] and (app := request.query_params.get("app")) is not None:
+            if (release := await self._calls.apps.release_of(app)) is None:
+                raise ProblemError(404, f"no app {app[:100]!r} serves")
+            if is_failing(release):
+                answer = {
+                    "takes_calls": False,
+                    "reason": "the app cannot start an executor: see `ray-sched apps`",
+                }
+        return JSONResponse(answer, 200 if answer["takes_calls"] else 503)
 
     async def metrics(self, request: Request) -> Response:
         found = await self._ask(self._view.samples)
@@ -246,10 +256,12 @@ class _Pages:
         return Response(prometheus_text(self._view.name, samples), media_type=PROMETHEUS_TYPE)
 
     async def openapi(self, request: Request) -> Response:
-        return JSONResponse(await self._ask(self._described))
+        text = await self._ask(lambda: json.dumps(self._described()))  # it escapes lone surrogates
+        return Response(text, media_type="application/json")
 
     async def docs(self, request: Request) -> Response:
-        return HTMLResponse(as_page(await self._ask(self._described), self._address))
+        page = await self._ask(lambda: as_page(self._described(), self._address))
+        return HTMLResponse(page.encode(errors="replace"))
 
     def _described(self) -> dict[str, Any]:
         scheduler = self._view.status().get(names.SCHEDULER, {})
@@ -266,19 +278,19 @@ class _Pages:
     async def live(self, request: Request) -> Response:
         first = await self._latest_report()
 
-        async def events() -> AsyncIterator[str]:
+        async def events() -> AsyncIterator[bytes]:
             yield first
             while True:
                 await asyncio.sleep(_PERIOD_S)
                 yield await self._latest_report()
 
-        return _event_stream(events())
+        return event_stream(events(), EVENTS)
 
-    async def _latest_report(self) -> str:
+    async def _latest_report(self) -> bytes:
         """Return an event with the overview. All open pages share one report each second."""
         async with self._lock:
             if time.monotonic() - self._reported_at > 0.9 * _PERIOD_S:
-                self._report = _event(await self._ask(self._live.report))
+                self._report = event(json.dumps(await self._ask(self._live.report)).encode())
                 self._reported_at = time.monotonic()
             return self._report
 
@@ -364,9 +376,6 @@ def _waiting(request: Request) -> tuple[bool, float | None]:
     if not request.scope["query_string"]:
         return True, None
     query = request.query_params
-    for name in query:
-        if name not in _PARAMETERS and name != "token":
-            raise ProblemError(400, f"there is no parameter {name[:100]!r}: use {', '.join(_PARAMETERS)}")
     waits = query.get("wait", "true").lower()
     if waits not in ("true", "false"):
         raise ProblemError(422, f"wait = {waits[:100]!r} is not allowed; it must be true or false")
@@ -423,18 +432,13 @@ def _number(text: str, name: str, least: float, most: float, is_whole: bool = Fa
     raise ProblemError(422, f"{name} = {text[:100]!r} is not allowed; it must be {allowed}")
 
 
-def _state_event(state: Mapping[str, Any], has_id: bool) -> str:
+def _state_response(state: Mapping[str, Any]) -> Response:
+    return Response(json_of_state(state), media_type="application/json")
+
+
+def _state_event(state: Mapping[str, Any], has_id: bool) -> bytes:
     is_last = state["state"] not in _OPEN
-    return (f"id: {_LAST}\n" if is_last and has_id else "") + _event(state)
-
-
-def _event(content: Any) -> str:
-    return f"data: {json.dumps(content)}\n\n"
-
-
-def _event_stream(events: AsyncIterator[str]) -> Response:
-    # nginx would keep the events back.
-    return StreamingResponse(events, media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+    return (f"id: {_LAST}\n" if is_last and has_id else "").encode() + event(json_of_state(state))
 
 
 def prometheus_text(group: str, samples: Iterable[Sample]) -> str:

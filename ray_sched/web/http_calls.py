@@ -8,16 +8,14 @@ store has the result of a call that nobody waits for.
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from starlette.responses import Response, StreamingResponse
-from starlette.types import Receive, Scope, Send
+from starlette.responses import Response
+from starlette.types import Receive
 
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.calls.owner import Calls
@@ -29,141 +27,63 @@ from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
+from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
-from ray_sched.core.catalog.registry import arguments_of
-from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
-from ray_sched.serialization.values import error_in
+from ray_sched.kvs.watched import WatchedValues
+from ray_sched.serialization.values import data_url_of, error_in, media_type_of
 from ray_sched.web import tokens
+from ray_sched.web.app_health import PERIOD_S, AppHealth
+from ray_sched.web.event_streams import item_stream
+from ray_sched.web.openapi import Signature, signature_in
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports
+from ray_sched.wire import message_types, ports
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest
 from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.curve import Keys
 
 _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
+_HEALTH_S: Final = 3.0
+"""Time that the scheduler has to list the apps."""
 _WATCH_AFTER_S: Final = 0.02
 """Calls that end within this time need no task that watches their connection."""
 _CANCEL_AGAIN_S: Final = 0.5
 """The pause between repeated cancels. A running call may wait again, if it is returned or retried."""
 
-_CONTENT_TYPES: Final = {
-    b"\x89PNG\r\n\x1a\n": "image/png",
-    b"\xff\xd8\xff": "image/jpeg",
-    b"GIF87a": "image/gif",
-    b"GIF89a": "image/gif",
-    b"%PDF-": "application/pdf",
-}
-
 T = TypeVar("T")
 Call = cb.FunctionCall | cb.DagCall
-
-LINES: Final = "application/x-ndjson"
-EVENTS: Final = "text/event-stream"
-
-
-def function_call(name: str, body: bytes, content_type: str) -> cb.FunctionCall:
-    """Return the call that a request body stands for. Raises ProblemError."""
-    call = cb.FunctionCall(name=name, as_json=True)
-    if content_type.lower().startswith("multipart/"):
-        raise ProblemError(
-            415,
-            "a form cannot be an argument: send the file itself, for example with curl --data-binary @FILE "
-            "-H 'Content-Type: application/octet-stream'",
-        )
-    if not _is_json(content_type):
-        call.arguments.values.add(body=body, type=cb.BYTES)
-        return call
-    given = _parsed(body) if body.strip() else []
-    if isinstance(given, dict):
-        _add(call.arguments, given.values())
-        try:
-            call.arguments.keywords.extend(given)
-        except UnicodeEncodeError:
-            raise ProblemError(422, "the name of an argument is not valid Unicode") from None
-    elif isinstance(given, list):
-        _add(call.arguments, given)
-    else:
-        raise ProblemError(422, "give the arguments as a JSON array, or as an object with their names")
-    return call
-
-
-def dag_call(name: str, body: bytes) -> cb.DagCall:
-    """Return the call that a request body stands for. Raises ProblemError."""
-    call = cb.DagCall(name=name, as_json=True)
-    given = _parsed(body) if body.strip() else {}
-    if isinstance(given, list):
-        given = {arguments_of(name): given}
-    if not isinstance(given, dict) or not all(isinstance(arguments, list) for arguments in given.values()):
-        raise ProblemError(422, 'give the arguments as a JSON object: {"function": [argument, ...], ...}')
-    for function, arguments in given.items():
-        try:
-            _add(call.function_args[function], arguments)
-        except UnicodeEncodeError:
-            raise ProblemError(422, "the name of a function is not valid Unicode") from None
-    return call
-
-
-def _is_json(content_type: str) -> bool:
-    """Return True for JSON, for requests without a type, and for curl's default type."""
-    kind = content_type.partition(";")[0].strip().lower()
-    return kind in ("", "application/json", "application/x-www-form-urlencoded") or kind.endswith("+json")
-
-
-def _parsed(body: bytes) -> Any:
-    try:
-        return _DECODER.decode(body.decode(json.detect_encoding(body), "surrogatepass"))
-    except (ValueError, RecursionError) as error:
-        raise ProblemError(400, f"the body cannot be read as JSON: {error}") from None
-
-
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return a JSON object. Raises ValueError if a name is there twice: one of its values would be lost."""
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"the name {name!r} is there twice")
-    return found
-
-
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_object)
-
-
-def _add(arguments: cb.Arguments, given: Any) -> None:
-    for argument in given:
-        text = repr(argument) if type(argument) is int else json.dumps(argument)
-        arguments.values.add(body=text.encode(), type=cb.JSON, whole=True)
-
-
-def content_type_of(body: bytes) -> str:
-    """Return the media type of bytes. Types that a browser could run are never guessed."""
-    return next(
-        (kind for start, kind in _CONTENT_TYPES.items() if body.startswith(start)), "application/octet-stream"
-    )
 
 
 def response_of(value: cb.Value, what: str) -> Response:
     """Return the answer that has a result. Raises ProblemError for an error value."""
     _check(value, what)
-    media_type = content_type_of(value.body) if value.type == cb.BYTES else "application/json"
+    media_type = media_type_of(value.body) if value.type == cb.BYTES else "application/json"
     return Response(value.body, media_type=media_type)
 
 
 def state_of(call_id: str, value: cb.Value) -> dict[str, Any]:
-    """Return the state of a call that has ended. A result of bytes is a `data:` URL; a pickle is left out."""
+    """Return the state of a call that has ended. Its `result` is JSON already; a pickle is left out."""
     if (refused := error_in(value)) is not None:
         return _failed(call_id, problem_in(value, refused, "the call"), value.error.http_status)
-    result = {"result": json.loads(_json_of(value))} if value.type in (cb.JSON, cb.BYTES) else {}
+    result = {"result": _json_of(value)} if value.type in (cb.JSON, cb.BYTES) else {}
     return {"id": call_id, "state": "done"} | result
 
 
+def json_of_state(state: Mapping[str, Any]) -> bytes:
+    """Return a state as JSON. Its result has the very bytes that the other routes send."""
+    members = [
+        b'"%s": %s' % (name.encode(), each if name == "result" else json.dumps(each).encode())
+        for name, each in state.items()
+    ]
+    return b"{%s}" % b", ".join(members)
+
+
 def _json_of(value: cb.Value) -> bytes:
-    if value.type != cb.BYTES:
-        return value.body
-    return b'"data:%s;base64,%s"' % (content_type_of(value.body).encode(), base64.b64encode(value.body))
+    return b'"%s"' % data_url_of(value.body).encode() if value.type == cb.BYTES else value.body
 
 
 async def _as_json(item: bytes | None, items: Items) -> AsyncIterator[bytes]:
@@ -193,8 +113,7 @@ def _failed(call_id: str, problem: ProblemError, own_status: int) -> dict[str, A
     """Return the state of a failed or cancelled call. `own_status` is that of an HttpError, or 0."""
     if own_status:
         return {"id": call_id, "state": "failed", "error": problem.detail, "status": own_status}
-    is_cancelled = problem.status == 409 or problem.detail.startswith(CANCELLED)
-    state = "cancelled" if is_cancelled else "failed"
+    state = "cancelled" if problem.is_cancelled else "failed"
     return {"id": call_id, "state": state, "error": problem.detail} | {
         name: problem.content[name] for name in ("traceback",) if name in problem.content
     }
@@ -212,6 +131,8 @@ class HttpCalls:
         )
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
+        self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)
+        self.apps = AppHealth(self._releases)
         self.jobs = JobRequests(self._connection, _REQUEST_S)
         """Requests about jobs. They block, so the thread of the event loop must not make them."""
 
@@ -223,6 +144,10 @@ class HttpCalls:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
         return await self._declared.of(function)
 
+    async def signature_of(self, function: str) -> Signature:
+        """Return the present signature of a function; {} if it has none. Raises KvsError, TimedOutError."""
+        return await self._signatures.get(SIGNATURES + function)
+
     def receiving(self) -> AbstractContextManager[None]:
         """Return a context in which this event loop receives: see `Connection.received_by`."""
         return self._connection.received_by(asyncio.get_running_loop())
@@ -232,21 +157,19 @@ class HttpCalls:
     ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
-        A call that has not started is cancelled after `timeout_s` seconds, or when `receive` says that the
-        client has left. A job goes on, and so does a call with an idempotency key: other requests may wait
-        for it.
+        A call that has not started is cancelled after `timeout_s` seconds, when `receive` says that the
+        client has left, and when its app cannot start an executor. A job goes on, and so does a call with an
+        idempotency key: other requests may wait for it.
 
         Raises ProblemError.
         """
         if options.key is not None or options.detached:
-            future = self._send(call, options)
-            if not await is_set(end_of(future), timeout_s):
-                raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s")
-            return response_of(await _in_thread(self._value_of, future), future.what)
+            return await self._respond_when_kept(call, timeout_s, options)
         items = self._calls.new_items()
         future = self._send(call, options, items=items)
+        watch = _Watch(receive, self.apps, _function_of(call), items.cancel_if_waiting)
         try:
-            with _OnLeaving(receive, items.cancel_if_waiting):
+            with watch:
                 taken = items.take_async()
                 first = await (taken if timeout_s is None else asyncio.wait_for(taken, timeout_s))
             if first is None:
@@ -257,12 +180,31 @@ class HttpCalls:
                 response = response_of(value, future.what)
                 if not value.HasField("items"):
                     return response
-            return ItemResponse(_as_json(first, items), items.close, accept)
+            return item_stream(_as_json(first, items), accept, items.close)
+        except ProblemError as problem:
+            raise watch.explained(problem) from None
         except RaySchedError as error:
-            raise problem_of(error) from None
+            raise watch.explained(problem_of(error)) from None
         except asyncio.TimeoutError:
             items.close()
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
+
+    async def _respond_when_kept(self, call: Call, timeout_s: float | None, options: Options) -> Response:
+        """Wait for a call that outlives its request."""
+        future = self._send(call, options)
+        ended, function = end_of(future), _function_of(call)
+
+        async def wait() -> None:
+            while not await is_set(ended, PERIOD_S):
+                # Without a key, a client that tries again would make a second job.
+                if options.key is not None and (problem := await self.apps.problem_of(function)):
+                    raise problem
+
+        try:
+            await asyncio.wait_for(wait(), timeout_s)
+        except asyncio.TimeoutError:
+            raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
+        return response_of(await _in_thread(self._value_of, future), future.what)
 
     async def start(self, call: Call, options: Options = DEFAULTS) -> str:
         """Make a job, and return its id when it is on disk. Raises ProblemError."""
@@ -326,6 +268,16 @@ class HttpCalls:
         self._connection.close()
         self._kvs.close()
 
+    def _releases(self) -> list[AppRelease]:
+        what, parts = (
+            "list apps",
+            [AppRequest(action=AppRequest.LIST).SerializeToString(), message_types.APPS],
+        )
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, _HEALTH_S)
+        if reply[1]:
+            response_in(reply, what)
+        return [*parse(AppReleases, reply[0]).releases]
+
     def _value_of(self, future: Future[Any]) -> cb.Value:
         """Return the result of a call that has ended. This may read the store, or another machine."""
         if future.large is None:
@@ -347,29 +299,48 @@ class HttpCalls:
             raise problem_of(error) from None
 
 
-class _OnLeaving:
-    """Within its block, this calls `on_left` again and again once the client has closed its connection."""
+def _function_of(call: Call) -> str:
+    return call.name if isinstance(call, cb.FunctionCall) else ""
 
-    def __init__(self, receive: Receive, on_left: Callable[[], None]) -> None:
+
+class _Watch:
+    """Within its block, this calls `cancel` again and again if the client has left, or the app fails."""
+
+    def __init__(self, receive: Receive, apps: AppHealth, function: str, cancel: Callable[[], None]) -> None:
         self._receive = receive
-        self._on_left = on_left
-        self._watcher: asyncio.TimerHandle | asyncio.Task[None]
+        self._apps = apps
+        self._function = function
+        self._cancel = cancel
+        self._problem: ProblemError | None = None
+        self._watchers: list[asyncio.TimerHandle | asyncio.Task[None]] = []
 
     def __enter__(self) -> None:
-        self._watcher = asyncio.get_running_loop().call_later(_WATCH_AFTER_S, self._begin)
+        self._watchers = [asyncio.get_running_loop().call_later(_WATCH_AFTER_S, self._begin)]
 
     def __exit__(self, *error: object) -> None:
-        self._watcher.cancel()
+        for each in self._watchers:
+            each.cancel()
+
+    def explained(self, problem: ProblemError) -> ProblemError:
+        """Return the problem of the app if the call was cancelled for it; else this one."""
+        return self._problem if self._problem and problem.is_cancelled else problem
 
     def _begin(self) -> None:
-        self._watcher = asyncio.create_task(self._watch())
+        self._watchers = [asyncio.create_task(self._watch_client()), asyncio.create_task(self._watch_app())]
 
-    async def _watch(self) -> None:
+    async def _watch_client(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
             pass
         while True:
-            self._on_left()
+            self._cancel()
             await asyncio.sleep(_CANCEL_AGAIN_S)
+
+    async def _watch_app(self) -> None:
+        while self._function:
+            await asyncio.sleep(PERIOD_S)
+            if problem := await self._apps.problem_of(self._function):
+                self._problem = problem
+                self._cancel()
 
 
 async def _in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -390,38 +361,3 @@ async def is_set(event: asyncio.Event, timeout_s: float | None) -> bool:
     with suppress(asyncio.TimeoutError):
         await asyncio.wait_for(event.wait(), timeout_s)
     return event.is_set()
-
-
-class ItemResponse(StreamingResponse):
-    """Streams the items of a generator. `items` yields JSON, and may raise ProblemError.
-
-    `stop` is called at the end, also if the client leaves.
-    """
-
-    def __init__(self, items: AsyncIterator[bytes], stop: Callable[[], None], accept: str) -> None:
-        content, media_type = (_lines(items), LINES) if LINES in accept.lower() else (_events(items), EVENTS)
-        # nginx would keep the items back.
-        super().__init__(content, media_type=media_type, headers={"X-Accel-Buffering": "no"})
-        self._stop = stop
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            await super().__call__(scope, receive, send)
-        finally:
-            self._stop()
-
-
-async def _events(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    try:
-        async for item in items:
-            yield b"data: %s\n\n" % item
-    except ProblemError as problem:
-        yield b"event: error\ndata: %s\n\n" % json.dumps(problem.content).encode()
-
-
-async def _lines(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    try:
-        async for item in items:
-            yield item + b"\n"
-    except ProblemError as problem:
-        yield json.dumps({"ray_sched_error": problem.content}).encode() + b"\n"

@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
+import functools
 import html
 import json
 import logging
 import re
 import shlex
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
 from ray_sched.client.calls.option_values import MAX_HTTP_NAME
 from ray_sched.client.options import Where, options_in
-from ray_sched.code.signatures import SIGNATURES, with_schemas
+from ray_sched.code.signatures import (
+    ANYTHING,
+    BYTES,
+    ITEMS,
+    JSON,
+    SIGNATURES,
+    first_takes_bytes,
+    is_bytes,
+    with_schemas,
+)
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import ANY_BYTES, MEDIA_TYPES_OF_BYTES
+from ray_sched.web.event_streams import EVENTS, LINES
+from ray_sched.web.problems import MEDIA_TYPE
+from ray_sched.web.schemas import Cleaner, with_references
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +42,12 @@ Signature = dict[str, Any]
 _AGE_S: Final = 5.0
 """Time after which signatures are read again."""
 
+FORM: Final = "application/x-www-form-urlencoded"
+MULTIPART: Final = "multipart/form-data"
+NAMED: Final = ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")
+"""The kinds of parameters that a request can name."""
+_JSON: Final = "application/json"
+_BINARY: Final = {"type": "string", "format": "binary"}
 _SCHEMAS: Final = "#/components/schemas/"
 _PROBLEM: Final = {
     "type": "object",
@@ -61,6 +81,11 @@ _STATE: Final = {
     },
     "required": ["id", "state"],
 }
+_HEALTH: Final = {
+    "type": "object",
+    "properties": {"takes_calls": {"type": "boolean"}, "reason": {"type": "string"}},
+    "required": ["takes_calls"],
+}
 _STARTED: Final = {"type": "object", "properties": {"id": {"type": "string"}}, "required": ["id"]}
 MAX_KEY: Final = MAX_HTTP_NAME
 """The most characters of an `Idempotency-Key`, and of the names of limits and locks."""
@@ -69,6 +94,8 @@ CALL_OPTIONS: Final = {
     for name, option in options_in(Where.HTTP).items()
 }
 """The schemas of the parameters that are options of a call, by their names in `Options`."""
+OWN_PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS, "token")
+"""The names in a query that are no arguments."""
 _OPTIONS: Final = (
     {
         "name": "wait",
@@ -115,20 +142,22 @@ class Signatures:
                 stored = {}
             for name in missing:
                 lattice = stored.get(SIGNATURES + name)
-                self._known[name] = {} if lattice is None else _parsed(payload_of(lattice))
+                self._known[name] = signature_in(None if lattice is None else payload_of(lattice))
         return {name: self._known[name] for name in wanted}
 
 
-def _parsed(body: bytes) -> Signature:
+def signature_in(body: bytes | None) -> Signature:
     """Return a signature, or {} if it is not as our client writes it."""
     try:
-        found = json.loads(body)
+        found = json.loads(body or b"")
         for parameter in found["parameters"]:
             if not (isinstance(parameter["name"], str) and isinstance(parameter["schema"], dict)):
                 return {}
-            _ = parameter["kind"], parameter["required"]
+            if not (isinstance(parameter["kind"], str) and isinstance(parameter["required"], bool)):
+                return {}
         is_whole = isinstance(found["text"], str) and isinstance(found["doc"], str)
         is_whole &= isinstance(found["result"], dict) and isinstance(found.get("definitions", {}), dict)
+        is_whole &= isinstance(found.get("sends", []), list)
         return found if is_whole else {}
     except (ValueError, KeyError, TypeError, RecursionError):
         return {}
@@ -137,7 +166,7 @@ def _parsed(body: bytes) -> Signature:
 def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dict[str, Any]:
     """Return the OpenAPI document."""
     schemas: dict[str, Any] = {}
-    functions = {name: _sharing(schemas, name, signature) for name, signature in functions.items()}
+    functions = {name: _sharing(schemas, name, _cleaned(signature)) for name, signature in functions.items()}
     paths: dict[str, Any] = {
         f"/functions/{quote(name, safe='')}": {"post": _function(name, signature)}
         for name, signature in functions.items()
@@ -161,17 +190,22 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
             "Cancel a call, also one that runs", "calls", {"200": _json("The call", _STATE)}
         ),
     }
-    events = {"description": "One event for each change of state", "content": {"text/event-stream": {}}}
+    events = {"description": "One event for each change of state", "content": {EVENTS: {}}}
+    last_seen = {"description": "The header `Last-Event-ID` names the last event"}
     paths["/calls/{id}/events"] = {
         "parameters": [id_parameter],
-        "get": _operation("Follow a call until its end", "calls", {"200": events}),
+        "get": _operation("Follow a call until its end", "calls", {"200": events, "204": last_seen}),
     }
     paths["/calls/{id}/retry"] = {
         "parameters": [id_parameter],
         "post": _operation("Run a failed job again", "calls", {"202": _json("The job waits", _STARTED)}),
     }
-    health = {"200": {"description": "The group takes calls"}, "503": {"description": "It takes none"}}
-    paths["/healthz"] = {"get": _operation("Check the group", "group", health) | {"security": []}}
+    health = {"200": _json("It takes calls", _HEALTH), "503": _json("It takes none", _HEALTH)}
+    health["503"]["content"][MEDIA_TYPE] = {"schema": _PROBLEM}
+    app = {"name": "app", "in": "query", "description": "Check this app, too", "schema": {"type": "string"}}
+    paths["/healthz"] = {
+        "get": _operation("Check the group", "group", health) | {"security": [], "parameters": [app]}
+    }
     return {
         "openapi": "3.1.0",
         "info": {
@@ -188,54 +222,124 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
     }
 
 
+def _cleaned(signature: Signature) -> Signature:
+    """Return a signature with valid schemas; {} if it has none. The caller must not change it."""
+    return _cleaned_text(json.dumps(signature)) if signature else {}
+
+
+@functools.lru_cache(maxsize=2000)
+def _cleaned_text(text: str) -> Signature:
+    try:
+        signature = with_schemas(json.loads(text))
+        cleaner = Cleaner(signature.get("definitions", {}))
+        return _with_changed_schemas(signature, cleaner.clean) | {"definitions": cleaner.definitions}
+    except Exception as error:  # any client can write any signature
+        log.warning("a signature is left out of the OpenAPI document: %.200r in %.200s", error, text)
+        return {}
+
+
+def _with_changed_schemas(signature: Signature, change: Callable[[Any], Any]) -> Signature:
+    parameters = [each | {"schema": change(each["schema"])} for each in signature["parameters"]]
+    return signature | {"parameters": parameters, "result": change(signature["result"])}
+
+
 def _sharing(schemas: dict[str, Any], function: str, signature: Signature) -> Signature:
-    """Return a signature with its schemas, and add its definitions to those of the document.
+    """Return a signature that refers to the schemas of the document, and add its definitions to these.
 
     If another function has another class of the same name, all classes of this one get a prefix.
     """
-    signature = with_schemas(signature)
     prefix, number = "", 0
-    while True:
-        text = json.dumps(signature).replace('"$ref": "#/$defs/', f'"$ref": "{_SCHEMAS}{prefix}')
-        shared: Signature = json.loads(text)
-        own = {prefix + name: each for name, each in shared.get("definitions", {}).items()}
+    while signature:
+        moved = functools.partial(with_references, start=_SCHEMAS + prefix)
+        own = {prefix + name: moved(each) for name, each in signature["definitions"].items()}
         if prefix:  # generators name their classes by the titles
-            own = {name: each | {"title": name} for name, each in own.items() if isinstance(each, dict)}
+            own = {name: each | {"title": name} for name, each in own.items()}
         if all(schemas.get(name, each) == each for name, each in own.items()):
             schemas.update(own)
-            return shared
+            return _with_changed_schemas(signature, moved)
         prefix = f"{re.sub('[^A-Za-z0-9]', '_', function)}{number or ''}_"
         number += 1
+    return signature
 
 
 def _function(name: str, signature: Signature) -> dict[str, Any]:
-    result = signature.get("result", {})
-    answers = {"200": _json("The result", result), "202": _json("The call has started", _STARTED)}
+    answers = {"200": _result(signature), "202": _json("The call has started", _STARTED)}
     summary = f"{name}{signature['text']}" if signature else name
     operation = _operation(summary, "functions", answers, signature.get("doc", ""))
-    body = {"content": {"application/json": {"schema": _arguments(signature)}}, "required": bool(signature)}
-    return operation | {"parameters": _OPTIONS, "requestBody": body}
+    body = {"content": _bodies(signature), "required": bool(signature)}
+    return operation | {"parameters": [*_OPTIONS, *_in_query(signature)], "requestBody": body}
 
 
-def _arguments(signature: Signature) -> dict[str, Any]:
-    """Return the schema of a function's arguments: an array, or an object with their names."""
+def _result(signature: Signature) -> dict[str, Any]:
+    """Return the description of a result, with each media type that it may have."""
+    schema, sends = signature.get("result", {}), signature.get("sends", [ANYTHING])
+    content: dict[str, Any] = {}
+    if ITEMS in sends:
+        content |= {EVENTS: {}, LINES: {}}
+    if JSON in sends or ITEMS in sends or ANYTHING in sends:
+        content[_JSON] = {"schema": schema}
+    if BYTES in sends:
+        content |= {each: {"schema": _BINARY} for each in MEDIA_TYPES_OF_BYTES}
+    is_open = any(way in ({}, True) for way in [schema, *schema.get("anyOf", ())])
+    if ANYTHING in sends or (JSON in sends and is_open) or not content:
+        content["*/*"] = {}
+    as_list = ". A generator's items are one JSON array if the call has an idempotency key or a delay"
+    return {"description": "The result" + (as_list if ITEMS in sends else ""), "content": content}
+
+
+def _required(signature: Signature, kind: str) -> list[dict[str, Any]]:
+    return [each for each in signature.get("parameters", ()) if each["kind"] == kind and each["required"]]
+
+
+def _bodies(signature: Signature) -> dict[str, Any]:
+    """Return the schema of each media type that can have a function's arguments."""
     if not signature:
-        return {"type": ["array", "object"]}
-    parameters = signature["parameters"]
-    ways = []
-    if not any(parameter["kind"] == "KEYWORD_ONLY" and parameter["required"] for parameter in parameters):
-        ways.append(_by_position(signature))
-    if not any(parameter["kind"] == "POSITIONAL_ONLY" and parameter["required"] for parameter in parameters):
-        named = [each for each in parameters if each["kind"] in ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")]
-        ways.append(
-            {
-                "type": "object",
-                "properties": {parameter["name"]: parameter["schema"] for parameter in named},
-                "required": [parameter["name"] for parameter in named if parameter["required"]],
-                "additionalProperties": any(parameter["kind"] == "VAR_KEYWORD" for parameter in parameters),
-            }
-        )
-    return ways[0] if len(ways) == 1 else {"anyOf": ways}
+        return {_JSON: {"schema": {"type": ["array", "object"]}}}
+    if _required(signature, "POSITIONAL_ONLY"):
+        schemas = {_JSON: _by_position(signature)}
+    else:
+        by_name = _by_name(signature)
+        has_names = _required(signature, "KEYWORD_ONLY")
+        schemas = {_JSON: by_name if has_names else {"anyOf": [_by_position(signature), by_name]}}
+        schemas |= _forms(by_name)
+    if first_takes_bytes(signature):
+        schemas[ANY_BYTES] = _BINARY
+    return {kind: {"schema": schema} for kind, schema in schemas.items()}
+
+
+def _forms(by_name: dict[str, Any]) -> dict[str, Any]:
+    """Return the schemas of the forms with these fields. Only one kind of form can have files."""
+    fields = [each for each in by_name["properties"].values() if isinstance(each, dict)]
+    if any(is_bytes(each) or is_bytes(each.get("items")) for each in fields):
+        return {MULTIPART: by_name}
+    return {MULTIPART: by_name, FORM: by_name} if fields else {}
+
+
+def _by_name(signature: Signature) -> dict[str, Any]:
+    named = {each["name"]: each for each in signature["parameters"] if each["kind"] in NAMED}
+    return {
+        "type": "object",
+        "properties": {name: each["schema"] for name, each in named.items()},
+        "required": [name for name, each in named.items() if each["required"]],
+        "additionalProperties": any(each["kind"] == "VAR_KEYWORD" for each in signature["parameters"]),
+    }
+
+
+def _in_query(signature: Signature) -> list[dict[str, Any]]:
+    """Return the parameters that one of the `_bodies` cannot have. The query may have any other, too."""
+    needed = _required(signature, "KEYWORD_ONLY") if _required(signature, "POSITIONAL_ONLY") else []
+    beside_bytes = signature["parameters"][1:] if first_takes_bytes(signature) else []
+    found = {
+        each["name"]: {
+            "name": each["name"],
+            "in": "query",
+            "schema": each["schema"],
+            "required": each in needed,
+        }
+        for each in (*beside_bytes, *needed)
+        if each["kind"] in NAMED and each["name"] not in OWN_PARAMETERS
+    }
+    return [*found.values()]
 
 
 def _by_position(signature: Signature, results: int = 0) -> dict[str, Any]:
@@ -253,7 +357,7 @@ def _by_position(signature: Signature, results: int = 0) -> dict[str, Any]:
 
 
 def _dag(name: str, dag: Mapping[str, Any], signatures: Mapping[str, Signature]) -> dict[str, Any]:
-    answers = {"200": _json("The result", {}), "202": _json("The call has started", _STARTED)}
+    answers = {"200": _result({}), "202": _json("The call has started", _STARTED)}
     given = {
         function: _by_position(
             signatures.get(function, {}), sum(sink == function for _, sink in dag["connections"])
@@ -276,7 +380,7 @@ def _json(description: str, schema: Any) -> dict[str, Any]:
 
 
 def _operation(summary: str, tag: str, answers: dict[str, Any], description: str = "") -> dict[str, Any]:
-    problem = {"description": "An error", "content": {"application/problem+json": {"schema": _PROBLEM}}}
+    problem = {"description": "An error", "content": {MEDIA_TYPE: {"schema": _PROBLEM}}}
     return {
         "summary": summary,
         "tags": [tag],
@@ -326,8 +430,10 @@ def as_page(document: Mapping[str, Any], address: str) -> str:
     return "".join(parts)
 
 
-def example_of(schema: Mapping[str, Any], schemas: Mapping[str, Any]) -> Any:
+def example_of(schema: Any, schemas: Mapping[str, Any]) -> Any:
     """Return a small value with the shape that a schema asks for. `schemas` are those of the document."""
+    if isinstance(schema, bool):
+        return None
     if "$ref" in schema:
         name = schema["$ref"].removeprefix(_SCHEMAS)
         return example_of(schemas.get(name, {"type": "null"}), {**schemas, name: {"type": "null"}})

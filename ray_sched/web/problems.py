@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
+from ray_sched.core.executing.run_log import CANCELLED
 from ray_sched.errors import (
     FunctionNotFoundError,
     NoResourcesError,
@@ -50,6 +51,10 @@ class ProblemError(Exception):
             "detail": detail,
             **more,
         }
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self.status == http.HTTPStatus.CONFLICT or self.detail.startswith(CANCELLED)
 
     def response(self, headers: Mapping[str, str] | None = None) -> Response:
         retry = (

@@ -19,6 +19,7 @@ class SerializerType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     STRING: _ClassVar[SerializerType]
     JSON: _ClassVar[SerializerType]
     BYTES: _ClassVar[SerializerType]
+    FORM: _ClassVar[SerializerType]
 
 class CloudburstError(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -57,6 +58,7 @@ NUMPY: SerializerType
 STRING: SerializerType
 JSON: SerializerType
 BYTES: SerializerType
+FORM: SerializerType
 NO_CLOUDBURST_ERROR: CloudburstError
 FUNC_NOT_FOUND: CloudburstError
 NOT_PINNED: CloudburstError

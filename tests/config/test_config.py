@@ -266,3 +266,17 @@ def test_a_kind_in_which_no_executor_can_start_is_refused(
             load(settings, {}, {})
     else:
         assert load(settings, {}, {}).kinds["text"].runtime_env == runtime_env
+
+
+def test_origins_are_written_as_browsers_send_them() -> None:
+    def origins(text: str) -> tuple[str, ...]:
+        return config_loading.load(None, {"RAY_SCHED_WEB_ORIGINS": text}, {}).web.origins
+
+    assert origins("HTTPS://Shop.example:443/, http://[::1]:3000,*") == (
+        "https://shop.example",
+        "http://[::1]:3000",
+        "*",
+    )
+    for wrong in "shop.example", "https://shop.example/cart", "https://*.example", "null":
+        with pytest.raises(ConfigError, match="origins without a path"):
+            origins(wrong)

@@ -18,10 +18,12 @@ from tests.local_cluster import local_cluster
 from tests.waiting import WAIT_S
 from tests.without_extras import extras_hidden
 
+OTHER_ORIGIN = "http://127.0.8.101:8300"
 CONFIG = Config(host="127.0.8.100", start_timeout_s=240.0).replace(
     # scikit-learn takes long to import on a busy machine.
     **{"executor.count": 3, "executor.load_timeout_s": 60.0, "web.token": "secret"},
     **{"scheduler.executor_timeout_s": 90.0},  # so does a restart
+    **{"web.origins": (OTHER_ORIGIN,)},
 )
 
 HOST = os.environ.get("ONE_PORT", CONFIG.host)

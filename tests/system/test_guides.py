@@ -31,7 +31,7 @@ REPLACED = {
     "127.0.0.1": CONFIG.host,
     "$ . .venv/bin/activate\n": "",
 }
-SLOW = ("jobs", "model-service")
+SLOW = ("jobs", "model-service", "text-model")
 """These guides deploy apps, which start executors."""
 
 

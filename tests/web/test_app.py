@@ -14,14 +14,19 @@ from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, QueueFullError
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
+from ray_sched.serialization.values import media_type_of
+from ray_sched.web import event_streams
 from ray_sched.web.app import create_app
-from ray_sched.web.http_calls import content_type_of
 from ray_sched.web.problems import problem_of
+from ray_sched.web.tokens import CallToken, CallTokens
 from ray_sched.wire import cloudburst_pb2 as cb
 
 URL = "http://127.0.0.1:8266"
 TOKEN = {"Authorization": "Bearer secret"}
-CONFIG = Config().replace(**{"web.token": "secret", "scheduler.max_message_bytes": 1024})
+SHOP = "https://shop.example"
+CONFIG = Config().replace(
+    **{"web.token": "secret", "web.origins": (SHOP,), "scheduler.max_message_bytes": 1024}
+)
 
 
 class Calls:
@@ -31,6 +36,9 @@ class Calls:
 
     async def options_of(self, function: str) -> Options:
         return DEFAULTS
+
+    async def signature_of(self, function: str) -> Any:
+        return {}
 
     async def respond(
         self, call: Any, timeout_s: float | None, accept: str, options: Options, receive: Any
@@ -113,6 +121,58 @@ def test_only_the_own_page_and_programs_with_the_token_have_access(
     assert "frame-ancestors 'none'" in response.headers["content-security-policy"]
 
 
+def test_a_page_of_another_origin_needs_a_call_token_and_reaches_only_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def find(self: Any, token: str) -> CallToken | None:
+        return CallToken("page", "t1", "", ["f"], 0) if token == "of the page" else None
+
+    def answer(method: str, path: str, headers: dict[str, str], origin: str = SHOP) -> tuple[int, bool]:
+        response = request(method, path, {"Origin": origin, "Sec-Fetch-Site": "cross-site", **headers})
+        assert not {"set-cookie", "access-control-allow-credentials"} & response.headers.keys()
+        return response.status_code, response.headers.get("access-control-allow-origin") == origin
+
+    monkeypatch.setattr(CallTokens, "find", find)
+    own, asks = {"Authorization": "Bearer of the page"}, {"Access-Control-Request-Method": "POST"}
+    assert answer("OPTIONS", "/functions/f", asks) == answer("POST", "/functions/f", own) == (200, True)
+    for path, headers in ("", TOKEN), ("?token=secret", {}), ("", {"Cookie": "ray_sched_8266=secret"}):
+        assert answer("POST", f"/functions/f{path}", headers) == (401, True)
+    assert answer("POST", "/functions/f?retries=1", own) == answer("DELETE", "/calls/id", own) == (403, True)
+    assert answer("GET", "/calls/id", own) == (404, True)
+    for path in "/dags/f", "/openapi.json", "/api/calls", "/":
+        for method, headers in ("OPTIONS", asks), ("GET", own), ("GET", TOKEN):
+            assert answer(method, path, headers) == (403, False)
+    for origin in "https://shop.example.org", "http://shop.example", "null":
+        assert answer("OPTIONS", "/functions/f", asks, origin) == (403, False)
+        assert answer("POST", "/functions/f", own, origin) == (403, False)
+
+
+@pytest.mark.parametrize(("accept", "filler"), [("text/event-stream", b":\n\n"), ("*/*", b"\n")])
+def test_a_quiet_event_stream_is_kept_alive(
+    accept: str, filler: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(event_streams, "QUIET_S", 0.01)
+    sent: list[bytes] = []
+
+    async def stream() -> None:
+        filled = asyncio.Event()
+
+        async def items() -> Any:
+            yield b"1"
+            await filled.wait()
+            yield b"2"
+
+        async def send(message: Any) -> None:
+            sent.append(message.get("body", b""))
+            if sent.count(filler) == 2:
+                filled.set()
+
+        await event_streams.item_stream(items(), accept, lambda: None)({"type": "http"}, asyncio.Future, send)
+
+    asyncio.run(stream())
+    assert [each for each in sent if each not in (b"", filler)] == [b"data: 1\n\n", b"data: 2\n\n"]
+
+
 def test_the_health_check_needs_no_token_and_says_nothing_else() -> None:
     response = request("GET", "/healthz", {"Host": "balancer.example"})
     assert (response.status_code, response.json()) == (503, {"takes_calls": False})
@@ -193,12 +253,6 @@ def test_a_call_between_two_attempts_waits() -> None:
     }
 
 
-def test_a_form_is_refused_with_the_way_to_send_a_file() -> None:
-    response = request("POST", "/functions/f", files={"file": b"content"})
-    assert response.status_code == 415
-    assert "--data-binary" in response.json()["detail"]
-
-
 def test_the_events_of_a_call_end_in_a_browser() -> None:
     """It connects again whenever they end, unless the answer is 204."""
     last = 'data: {"id": "id", "state": "done", "result": 1}\n\n'
@@ -229,4 +283,4 @@ def test_metrics_of_several_actors_are_added_up() -> None:
     ],
 )
 def test_the_type_of_bytes_is_guessed(body: bytes, kind: str) -> None:
-    assert content_type_of(body) == kind
+    assert media_type_of(body) == kind

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import enum
 import json
+import math
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
@@ -20,6 +22,7 @@ from ray_sched.client.functions import plain
 from ray_sched.code.annotations import names_in
 from ray_sched.code.signatures import signature_of, with_schemas
 from ray_sched.web.openapi import as_page, describe
+from tests.web.random_functions import random_functions
 
 
 class Size(enum.Enum):
@@ -65,7 +68,7 @@ def test_dataclasses_and_models_have_schemas() -> None:
     assert result == {"$ref": "#/components/schemas/Receipt"}
     assert schemas["Parcel"]["required"] == ["size", "day", "weights"]
     assert schemas["Parcel"]["properties"]["day"] == {"type": "string", "format": "date"}
-    assert schemas["Parcel"]["properties"]["weights"] == {}
+    assert schemas["Parcel"]["properties"]["weights"] == {"type": "array"}
     assert schemas["Receipt"]["properties"]["id"] == {"type": "string", "format": "uuid"}
     assert "&quot;size&quot;: &quot;small&quot;, &quot;day&quot;: &quot;2030-01-31" in as_page(found, "")
 
@@ -82,6 +85,65 @@ def test_classes_with_one_name_keep_their_schemas() -> None:
     required = {name: each["required"] for name, each in found["components"]["schemas"].items()}
     assert required == {"Item": ["a"], "shop_two_Item": ["b"]}
     assert "schemas/shop_two_Item" in json.dumps(found["paths"]["/functions/shop.two"])
+
+
+def media_types(function: Any, part: str = "result") -> list[str]:
+    operation = document(f=function)["paths"]["/functions/f"]["post"]
+    return [*(operation["responses"]["200"] if part == "result" else operation["requestBody"])["content"]]
+
+
+def test_the_media_types_are_those_that_are_sent() -> None:
+    def tokens(text: str) -> Iterator[str]: ...
+
+    def plainly():
+        yield 1
+
+    def thumbnail(image: bytes, width: int = 1) -> bytes: ...
+
+    def perhaps() -> bytes | None: ...
+
+    streams = ["text/event-stream", "application/x-ndjson", "application/json"]
+    files = ["application/octet-stream", "image/png", "image/jpeg", "image/gif", "application/pdf"]
+    assert media_types(tokens) == media_types(plainly) == streams
+    assert (media_types(thumbnail), media_types(perhaps)) == (files, ["application/json", *files])
+    assert (media_types(send), media_types(lambda: 1)) == (["application/json"], ["application/json", "*/*"])
+    json_and_form = ["application/json", "multipart/form-data"]
+    assert media_types(tokens, "body") == [*json_and_form, "application/x-www-form-urlencoded"]
+    assert media_types(thumbnail, "body") == [*json_and_form, "application/octet-stream"]
+
+
+def assert_valid(found: dict[str, Any]) -> None:
+    text = json.dumps(found, allow_nan=False)
+    assert "#/$defs" not in text and as_page(found, "")
+    pytest.importorskip("openapi_spec_validator").validate(json.loads(text))
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_document_of_random_functions_is_valid(seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    assert_valid(document(**random_functions(seed, 15)))
+    assert "left out" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        {"type": "number", "maximum": math.inf, "default": math.nan, "examples": [math.inf]},
+        {"type": "text", "anyOf": [], "required": True, "items": 1},
+        {"$ref": "#/$defs/Missing"},
+        {"$ref": "#/$defs/Loop", "default": 1},
+        {"$ref": ["other.json"], "$id": 1, "discriminator": "kind"},
+        {"type": "string", "pattern": r"\p{L}", "default": 1, "title": "\ud800"},
+        {"properties": {"$ref": {"type": "string"}, "default": True}, "type": "object"},
+    ],
+)
+def test_no_schema_breaks_the_document_for_other_functions(schema: dict[str, Any]) -> None:
+    good = json.loads(signature_of(plain(send)))
+    parameter = {"name": "x", "kind": "POSITIONAL_OR_KEYWORD", "required": True, "schema": schema}
+    definitions = {"Loop": {"$ref": "#/$defs/Loop"}} if "Loop" in str(schema) else {"no name": {}}
+    bad = good | {"parameters": [parameter], "result": schema, "definitions": definitions}
+    found = describe({"bad": bad, "send": good}, {})
+    assert_valid(found)
+    assert found["paths"]["/functions/send"] == document(send=send)["paths"]["/functions/send"]
 
 
 def test_outlines_give_the_schemas_that_the_types_give(monkeypatch: pytest.MonkeyPatch) -> None:

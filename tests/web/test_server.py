@@ -40,6 +40,9 @@ class Calls:
     async def options_of(self, function: str) -> Options:
         return DEFAULTS
 
+    async def signature_of(self, function: str) -> Any:
+        return {}
+
     async def respond(
         self, call: Any, timeout_s: float | None, accept: str, options: Any, receive: Any
     ) -> Response:

@@ -13,7 +13,7 @@ from ray_sched.core.executing.run_log import ALL, RunLog
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.web import recent_calls
 from ray_sched.web.live import Live
-from ray_sched.web.openapi import _parsed, describe
+from ray_sched.web.openapi import describe, signature_in
 from ray_sched.web.statistics import Window, percentile
 
 EXECUTOR = "executor-127.0.0.1-0"
@@ -120,7 +120,7 @@ def test_runs_of_the_process_before_are_not_counted_again() -> None:
 
 
 def arguments_of(function: Any) -> Any:
-    signature = _parsed(signature_of(function).encode())
+    signature = signature_in(signature_of(function).encode())
     operation = describe({"f": signature}, {})["paths"]["/functions/f"]["post"]
     return operation["requestBody"]["content"]["application/json"]["schema"]
 
@@ -158,4 +158,4 @@ def test_the_library_is_no_argument() -> None:
 
 @pytest.mark.parametrize("stored", [b"", b"[]", b'{"parameters": [1]}', b'{"parameters": []}', b"\xff"])
 def test_a_signature_that_somebody_else_wrote_is_ignored(stored: bytes) -> None:
-    assert _parsed(stored) == {}
+    assert signature_in(stored) == {}

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from ray_sched.code.captured import Captured
 from ray_sched.code.hashes import NO_HASH, describe_code, hash_of, shortened
 from ray_sched.runtime import placeholders
+from ray_sched.serialization.json_bodies import are_small
 from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -35,6 +36,9 @@ class ArgumentHash(NamedTuple):
 def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None = None) -> list[ArgumentHash]:
     """Set the field `hash`, and return the hash of each value. `result_of` gets the names of futures."""
     values, found = given.values, dict[int, ArgumentHash]()
+    if not are_small([value.body for value in values if value.type == cb.JSON]):
+        # The web server has no time to parse them, so their texts are compared.
+        found = {place: _of_text(value.body) for place, value in enumerate(values) if value.type == cb.JSON}
     for place, value in enumerate(values):
         if place in found:
             continue
@@ -48,6 +52,10 @@ def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None =
     positional = hashes[: len(hashes) - len(by_name)]
     given.hash = hashlib.sha256(repr((positional, by_name)).encode()).digest()
     return [found[place] for place in range(len(values))]
+
+
+def _of_text(body: bytes) -> ArgumentHash:
+    return ArgumentHash(hashlib.sha256(body).hexdigest(), NO_HASH)
 
 
 class _HasFutureError(Exception):

@@ -326,11 +326,25 @@ def _checked(field: Field, value: Any) -> Any:
         case "name":
             if not all(c.isalnum() or c in "._-" for c in value):
                 raise ValueError("made of letters, digits, dots, dashes and underscores")
+        case "origin":
+            return _origin(value)
         case "ray address":
             host, _, port = value.rpartition(":")
             if value != "auto" and not (host and "/" not in host and port.isdigit()):
                 raise ValueError("HOST:PORT of the cluster's head, or auto")
     return value
+
+
+def _origin(value: str) -> str:
+    """Return an origin as browsers write it in their requests."""
+    origin = value.lower().removesuffix("/")
+    if origin != "*" and not re.fullmatch(
+        r"[a-z][a-z0-9+.-]*://([\w.-]+|\[[0-9a-f:]+\])(:\d+)?", origin, re.ASCII
+    ):
+        raise ValueError(
+            "origins without a path, such as https://shop.example or http://localhost:3000, or *"
+        )
+    return origin.removesuffix({"http": ":80", "https": ":443"}.get(origin.partition(":")[0], ""))
 
 
 def _one_of(names: Iterable[str], value: str) -> str:

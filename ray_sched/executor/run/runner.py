@@ -39,6 +39,7 @@ from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.running import RunningFunction
+from ray_sched.executor.run.typed_calls import of_generator
 from ray_sched.runtime import spans
 
 STARTED: Final = object()
@@ -243,8 +244,8 @@ class Runner:
             return result
 
     def _finished(self, request: RunRequest, result: Any) -> Any:
-        if request.types and type(result) is not CoroutineType and not request.types.expects_generator:
-            request.types = None  # the annotation describes neither its items nor their list
+        if request.header.as_json and type(result) is not CoroutineType:
+            request.types = of_generator(request.types)
         try:
             if not request.header.dag and type(result) is not GeneratorType:
                 return self._in_loop(request, result)

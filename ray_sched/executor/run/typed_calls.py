@@ -7,22 +7,31 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from ray_sched.code.annotations import EMPTY, callers_signature, is_known, item_of_generator, result_of
+from ray_sched.code.annotations import (
+    EMPTY,
+    callers_signature,
+    field_of,
+    is_known,
+    item_of_generator,
+    result_of,
+)
 from ray_sched.errors import BadMessageError
 from ray_sched.executor.run.calling import BadArgumentsError, Failed, Prepared
-from ray_sched.serialization.values import is_sent_as_bytes
+from ray_sched.serialization.values import data_url_of, is_sent_as_bytes, to_json_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 if TYPE_CHECKING:
-    from ray_sched.code.json_types import JsonType
+    from ray_sched.code.json_types import ArgumentType, ResultType
 
 logger = logging.getLogger(__name__)
 
-_FROM_HTTP: Final = (cb.JSON, cb.BYTES)
+_FROM_HTTP: Final = (cb.JSON, cb.BYTES, cb.FORM)
+_MAX_WRONG_ARGUMENTS: Final = 20
 _MAX_SHAPES: Final = 100
+T = TypeVar("T")
 Shape = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of the last ones."""
 
@@ -36,47 +45,111 @@ def types_of(function: Any, names: Mapping[str, Any], takes_batches: bool) -> Fu
     return FunctionTypes(signature, names) if any(map(is_known, annotations)) else None
 
 
+class GeneratorTypes:
+    """Converts the items of a generator, in the same way for a stream and for the list of all."""
+
+    def __init__(self, item: ResultType | None = None) -> None:
+        self._item = item
+
+    def item(self, item: Any) -> Any:
+        """Return one item for `to_json_value`. Raises BadMessageError."""
+        return _written(self._item, "item", item)
+
+    def result(self, items: Any) -> Any:
+        """Return the list of all items for `to_json_value`. Raises BadMessageError."""
+        return [_within_json(self.item(each)) for each in items]
+
+
+def _within_json(item: Any) -> Any:
+    value = to_json_value(item) if is_sent_as_bytes(item) else None
+    return item if value is None or value.type != cb.BYTES else data_url_of(value.body)
+
+
+def of_generator(types: FunctionTypes | None) -> GeneratorTypes:
+    """Return the types for a function that has returned a generator."""
+    return GeneratorTypes() if types is None else types.of_generator
+
+
 class FunctionTypes:
     """The types of a function's parameters and result. All methods may run user code, such as validators."""
 
     def __init__(self, signature: inspect.Signature, names: Mapping[str, Any]) -> None:
-        from ray_sched.code.json_types import WrongTypeError
+        from ray_sched.code.json_types import argument_type, result_type
 
-        self._wrong = WrongTypeError
         self._signature = signature
         self._parameters = {
-            name: _usable(each.annotation, names) for name, each in signature.parameters.items()
+            name: _usable(argument_type, each.annotation, names)
+            for name, each in signature.parameters.items()
         }
-        self._result = _usable(result_of(signature), names)
+        self._has_fields = any(field_of(each) is not None for each in signature.parameters.values())
+        self._result = _usable(result_type, result_of(signature), names)
         item = item_of_generator(signature.return_annotation)
-        self._item = _usable(item, names)
-        self.expects_generator = item is not EMPTY
-        self._places: dict[Shape, list[tuple[int, str, inspect.Parameter, JsonType]]] = {}
+        self.of_generator = GeneratorTypes(_usable(result_type, item, names))
+        self._returns_items = item is not EMPTY
+        self._places: dict[Shape, list[tuple[int, str, inspect.Parameter, ArgumentType]]] = {}
 
     def arguments(self, prepared: Prepared, values: Sequence[cb.Value]) -> Prepared:
         """Return the arguments of a call with their types. `values` are the first ones as they were sent."""
         if isinstance(prepared, Failed):
             return prepared
-        arguments, keywords = [*prepared[0]], prepared[1]
-        problems = []
+        try:
+            arguments, keywords = self._converted([*prepared[0]], [*prepared[1]], values)
+            return self._with_defaults(arguments, keywords) if self._has_fields else (arguments, keywords)
+        except BaseException as error:
+            return Failed(error)
+
+    def _converted(
+        self, arguments: list[Any], keywords: list[str], values: Sequence[cb.Value]
+    ) -> tuple[list[Any], list[str]]:
+        problems: list[str] = []
+        left_empty = []
         for place, name, parameter, known in self._places_of((len(arguments), tuple(keywords))):
             if place >= len(values) or values[place].type not in _FROM_HTTP:
                 continue
             value, given = values[place], arguments[place]
-            if given is None and parameter.default is None:  # as in `limit: int = None`
+            if given is None and _default_of(parameter) is None:  # as in `limit: int = None`
                 continue
             try:
-                is_json = value.type == cb.JSON
-                arguments[place] = (
-                    known.read(name, value.body, given) if is_json else known.check(name, given)
-                )
-            except self._wrong as error:
+                if value.type == cb.JSON:
+                    arguments[place] = known.read(name, value.body, given)
+                else:
+                    arguments[place] = known.read_fields(name, given if type(given) is list else [given])
+            except known.Error as error:
+                if (
+                    value.type == cb.FORM and given == ""
+                ):  # browsers send the fields that nobody has filled in
+                    left_empty.append(place)
+                    continue
                 problems.append(str(error))
-            except BaseException as error:
-                return Failed(error)
-        return Failed(BadArgumentsError("; ".join(problems))) if problems else (arguments, keywords)
+                if len(problems) == _MAX_WRONG_ARGUMENTS:
+                    break
+        if problems:
+            raise BadArgumentsError("; ".join(problems))
+        for place in sorted(left_empty, reverse=True):
+            del keywords[place - len(arguments)], arguments[place]
+        return arguments, keywords
 
-    def _places_of(self, shape: Shape) -> list[tuple[int, str, inspect.Parameter, JsonType]]:
+    def _with_defaults(self, arguments: list[Any], keywords: list[str]) -> tuple[list[Any], list[str]]:
+        """Add the defaults that are written as `Field(...)`. Python would pass the `Field` itself."""
+        positional = len(arguments) - len(keywords)
+        for place, (name, parameter) in enumerate(self._signature.parameters.items()):
+            is_by_position = parameter.kind == parameter.POSITIONAL_ONLY
+            is_given = place < positional and parameter.kind != parameter.KEYWORD_ONLY
+            if is_given or (name in keywords and not is_by_position) or parameter.default is EMPTY:
+                continue
+            field = field_of(parameter)
+            if field is not None and field.is_required():
+                raise BadArgumentsError(f"missing a required argument: {name!r}")
+            default = parameter.default if field is None else field.get_default(call_default_factory=True)
+            if is_by_position and place == positional:
+                arguments.insert(place, default)
+                positional += 1
+            elif field is not None and not is_by_position:
+                arguments.append(default)
+                keywords.append(name)
+        return arguments, keywords
+
+    def _places_of(self, shape: Shape) -> list[tuple[int, str, inspect.Parameter, ArgumentType]]:
         """Return each argument that has a type: its place, its name for errors, and its parameter."""
         if (places := self._places.get(shape)) is None:
             if len(self._places) >= _MAX_SHAPES:
@@ -90,26 +163,27 @@ class FunctionTypes:
 
     def result(self, result: Any) -> Any:
         """Return a whole result for `to_json_value`. Raises BadMessageError."""
-        return self._written(self._result, "result", result)
-
-    def item(self, item: Any) -> Any:
-        """Return one item of a generator for `to_json_value`. Raises BadMessageError."""
-        return self._written(self._item, "item", item)
-
-    def _written(self, known: JsonType | None, name: str, value: Any) -> Any:
-        if known is None or is_sent_as_bytes(value):
-            return value
-        try:
-            return known.write(name, value)
-        except self._wrong as error:
-            raise BadMessageError(f"the function's {name} does not fit its annotation: {error}") from None
+        if self._returns_items and type(result) is list:
+            return self.of_generator.result(result)
+        return _written(self._result, "result", result)
 
 
-def _usable(annotation: Any, names: Mapping[str, Any]) -> JsonType | None:
-    from ray_sched.code.json_types import json_type
+def _default_of(parameter: inspect.Parameter) -> Any:
+    return (field_of(parameter) or parameter).default
 
+
+def _written(known: ResultType | None, name: str, value: Any) -> Any:
+    if known is None or is_sent_as_bytes(value):
+        return value
     try:
-        return json_type(annotation, names)
+        return known.write(name, value)
+    except known.Error as error:
+        raise BadMessageError(f"the function's {name} does not fit its annotation: {error}") from None
+
+
+def _usable(type_of: Callable[[Any, Any], T], annotation: Any, names: Mapping[str, Any]) -> T | None:
+    try:
+        return type_of(annotation, names)
     except Exception as error:
         logger.warning("HTTP calls are not checked against %.200r: %.500s", annotation, error)
         return None

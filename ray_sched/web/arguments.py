@@ -1,0 +1,205 @@
+"""Turns the body and the query of a request into the arguments of a call.
+
+Arguments stay bytes here. Executors convert them by the function's annotations, so nothing is unpickled.
+Only a request that is not plain JSON needs the function's signature.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import json
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from ray_sched.code.signatures import first_takes_bytes
+from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.serialization import json_bodies
+from ray_sched.serialization.json_bodies import BodyError, Place
+from ray_sched.web import forms
+from ray_sched.web.forms import Field
+from ray_sched.web.http_calls import Call, HttpCalls
+from ray_sched.web.openapi import FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature
+from ray_sched.web.problems import ProblemError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.sizes import MAX_NAME_BYTES
+
+_PIECE_BYTES: Final = 1 << 20
+_CHECKERS: Final = ThreadPoolExecutor(2, "json")
+"""Each thread waits for a process that checks a large body. Further large bodies wait for their turn."""
+
+
+class RequestParts(NamedTuple):
+    """The parts of a request that can have arguments."""
+
+    body: bytes
+    content_type: str
+    query: bytes
+
+
+class CallReader:
+    """Reads the arguments of one request."""
+
+    def __init__(self, name: str, is_dag: bool, calls: HttpCalls) -> None:
+        self._call = (cb.DagCall if is_dag else cb.FunctionCall)(name=name, as_json=True)
+        self._is_dag = is_dag
+        self._function = arguments_of(name) if is_dag else name
+        self._calls = calls
+
+    async def call(self, sent: RequestParts) -> Call:
+        """Return the call that a request stands for. Raises ProblemError, KvsError and TimedOutError."""
+        in_query = await self._query_fields(sent.query) if sent.query else []
+        await self._read_body(sent.body, sent.content_type)
+        if in_query:
+            self._add_fields(in_query)
+        return self._call
+
+    async def _signature(self) -> Signature:
+        return {} if len(self._function) > MAX_NAME_BYTES else await self._calls.signature_of(self._function)
+
+    def _arguments(self, function: str = "") -> cb.Arguments:
+        if isinstance(self._call, cb.FunctionCall):
+            return self._call.arguments
+        return self._call.function_args[function or self._function]
+
+    async def _query_fields(self, query: bytes) -> list[Field]:
+        fields = [each for each in await forms.encoded_fields(query) if each[0] not in OWN_PARAMETERS]
+        parameters = (await self._signature()).get("parameters", []) if fields else []
+        if any(each["kind"] == "VAR_KEYWORD" for each in parameters):
+            return fields
+        named = [each["name"] for each in parameters if each["kind"] in NAMED]
+        for name, _ in fields:
+            if name not in named:
+                allowed = ", ".join(dict.fromkeys([*named, *OWN_PARAMETERS[:-1]]))
+                raise ProblemError(400, f"there is no parameter {name[:100]!r}: use {allowed}")
+        return fields
+
+    async def _read_body(self, body: bytes, content_type: str) -> None:
+        kind = content_type.partition(";")[0].strip().lower()
+        if kind == "application/json" or kind.endswith("+json"):
+            await self._add_json(body)
+        elif kind in ("", FORM):
+            await self._read_unlabelled(body, kind)
+        elif kind == MULTIPART:
+            self._add_fields(await forms.multipart_fields(body, content_type))
+        elif kind.startswith("multipart/"):
+            raise ProblemError(415, f"send the form as {MULTIPART}, or send the file itself as the body")
+        elif self._is_dag and not first_takes_bytes(await self._signature()):
+            await self._add_json(body)
+        else:
+            self._add_bytes(body)
+
+    async def _read_unlabelled(self, body: bytes, kind: str) -> None:
+        """Read a body without a type, or with that of a form: curl gives that type to every body."""
+        try:
+            await self._add_json(body)
+            return
+        except ProblemError as problem:
+            # A file may be a single JSON value, such as a number.
+            if problem.status != 400 and _begins_as_json(body):
+                raise
+            refusal = problem
+        signature = await self._signature()
+        first_name, equals, _ = body[:MAX_NAME_BYTES].partition(b"=")
+        is_form = kind == FORM and bool(equals) and not _begins_as_json(body)
+        if first_takes_bytes(signature):
+            names = [each["name"].encode() for each in signature["parameters"]]
+            if not is_form or first_name not in names:
+                self._add_bytes(body)
+                return
+        if not is_form:
+            raise refusal
+        self._add_fields(await forms.encoded_fields(body))
+
+    def _add_bytes(self, body: bytes) -> None:
+        self._arguments().values.add(body=body, type=cb.BYTES)
+
+    async def _add_json(self, body: bytes) -> None:
+        if not body or body.isspace():
+            return
+        try:
+            if (encoding := json.detect_encoding(body)) != "utf-8":
+                body = await _as_utf8(body, encoding)
+            if json_bodies.are_small([body]):
+                places = json_bodies.places_in(body, self._is_dag)
+            else:
+                loop = asyncio.get_running_loop()
+                places = await loop.run_in_executor(_CHECKERS, _places_from_process, body, self._is_dag)
+            for function, name, start, end in places:
+                arguments = self._arguments(function)
+                if name is not None:
+                    arguments.keywords.append(name)
+                if end:
+                    arguments.values.add(body=body[start:end], type=cb.JSON, whole=True)
+        except BodyError as error:
+            raise ProblemError(error.status, error.detail) from None
+        except UnicodeEncodeError:
+            raise ProblemError(422, "the name of an argument or a function is not valid Unicode") from None
+
+    def _add_fields(self, fields: Iterable[Field]) -> None:
+        by_name: dict[str, list[str | bytes]] = {}
+        for name, content in fields:
+            by_name.setdefault(name, []).append(content)
+        if not by_name:
+            return
+        arguments = self._arguments()
+        if twice := by_name.keys() & set(arguments.keywords):
+            raise ProblemError(422, f"{min(twice)[:100]!r} is in the query and in the body: give it once")
+        for name, contents in by_name.items():
+            arguments.keywords.append(name)
+            _add_value(arguments, contents)
+
+
+def _add_value(arguments: cb.Arguments, contents: Sequence[str | bytes]) -> None:
+    if len(contents) == 1 and isinstance(contents[0], bytes):
+        arguments.values.add(body=contents[0], type=cb.BYTES)
+        return
+    fields = cb.Arguments()
+    for each in contents:
+        if isinstance(each, str):
+            fields.values.add(body=each.encode(), type=cb.STRING)
+        else:
+            fields.values.add(body=each, type=cb.BYTES)
+    arguments.values.add(body=fields.SerializeToString(), type=cb.FORM)
+
+
+def _begins_as_json(body: bytes) -> bool:
+    return body[:MAX_NAME_BYTES].lstrip(b" \t\r\n\0\xef\xbb\xbf\xfe\xff").startswith((b"[", b"{"))
+
+
+async def _as_utf8(body: bytes, encoding: str) -> bytes:
+    """Return UTF-16, UTF-32, or UTF-8 with a byte order mark as plain UTF-8. Raises BodyError."""
+    decoder, pieces = codecs.getincrementaldecoder(encoding)("surrogatepass"), []
+    for start in range(0, len(body), _PIECE_BYTES):
+        try:
+            text = decoder.decode(body[start : start + _PIECE_BYTES], start + _PIECE_BYTES >= len(body))
+        except UnicodeError as error:
+            raise BodyError(400, f"the body cannot be read as JSON: {error}") from None
+        pieces.append(text.encode("utf-8", "surrogatepass"))
+        await asyncio.sleep(0)
+    return b"".join(pieces)
+
+
+def _places_from_process(body: bytes, is_for_dag: bool) -> list[Place]:
+    """Let another process do what `places_in` does. Raises BodyError."""
+    command = [sys.executable, "-I", "-S", json_bodies.__file__, str(len(body)), str(is_for_dag)]
+    answer: dict[str, Any] = {
+        "status": 503,
+        "detail": "the server could not check the body, perhaps for lack of memory: try again",
+    }
+    # `communicate` would write in small pieces, and wait for the interpreter's lock after each.
+    with (
+        suppress(OSError, ValueError),
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process,
+    ):
+        assert process.stdin is not None and process.stdout is not None
+        process.stdin.write(body)
+        process.stdin.close()
+        answer = json.loads(process.stdout.read())
+    if "places" not in answer:
+        raise BodyError(**answer)
+    return [tuple(place) for place in answer["places"]]

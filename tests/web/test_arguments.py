@@ -1,0 +1,175 @@
+"""The arguments that the server finds in bodies and queries."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from typing import Any
+
+import httpx
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ray_sched.client.functions import plain
+from ray_sched.client.uploads.fingerprints import hash_arguments
+from ray_sched.code.signatures import signature_of
+from ray_sched.serialization import json_bodies
+from ray_sched.serialization.values import from_value
+from ray_sched.web import forms
+from ray_sched.web.arguments import CallReader, RequestParts
+from ray_sched.web.openapi import FORM, signature_in
+from ray_sched.web.problems import ProblemError
+
+JPEG = b"\xff\xd8\xff\xe0\x00\x10JFIF=\x00&\r\n--"
+JSON = "application/json"
+
+
+def classify(image: bytes, top_k: int = 5, limit: int = 0): ...
+
+
+def search(text: str, tags: list[str], **more: str): ...
+
+
+class Calls:
+    async def signature_of(self, function: str) -> Any:
+        return (
+            signature_in(signature_of(plain(globals()[function])).encode()) if function in globals() else {}
+        )
+
+
+def call(function: str, body: bytes, content_type: str, query: bytes = b"", is_dag: bool = False) -> Any:
+    calls: Any = Calls()
+    return asyncio.run(CallReader(function, is_dag, calls).call(RequestParts(body, content_type, query)))
+
+
+def read(function: str, body: bytes = b"", content_type: str = "", query: bytes = b"") -> Any:
+    """Return the positional and the named arguments, or the status of the refusal."""
+    try:
+        arguments = call(function, body, content_type, query).arguments
+    except ProblemError as problem:
+        return problem.status
+    values = [*map(from_value, arguments.values)]
+    count = len(values) - len(arguments.keywords)
+    return values[:count], dict(zip(arguments.keywords, values[count:], strict=True))
+
+
+def form(*parts: tuple[str, Any]) -> tuple[bytes, str]:
+    request = httpx.Request("POST", "http://127.0.0.1", files=parts)
+    return request.read(), request.headers["content-type"]
+
+
+def test_a_form_has_texts_and_files() -> None:
+    parts = ("image", ("a.jpg", JPEG)), ("größe", (None, "süß")), ("tag", (None, "a")), ("tag", ("b", b"b"))
+    assert read("search", *form(*parts)) == ([], {"image": JPEG, "größe": "süß", "tag": ["a", b"b"]})
+    assert read("search", *form(("image", (None, JPEG)))) == ([], {"image": JPEG}), "curl -F 'image=<a.jpg'"
+    for body in b"text=s%C3%BC%C3%9F+1&tags=a&tags=", "text=süß 1&tags=a&tags=".encode():
+        assert read("search", body, FORM) == ([], {"text": "süß 1", "tags": ["a", ""]})
+
+
+def test_a_file_that_was_not_chosen_is_no_argument() -> None:
+    body, content_type = form(("image", ("none", b"")), ("empty", ("a.txt", b"")))
+    assert read("classify", body.replace(b'"none"', b'""'), content_type) == ([], {"empty": b""})
+
+
+def test_a_broken_form_is_refused() -> None:
+    body, content_type = form(("text", (None, "whole")), ("image", ("a.jpg", JPEG)))
+    for end in range(len(body) - 2):
+        assert read("search", body[:end], content_type) == 400, end
+    assert read("search", body, "multipart/form-data") == 400
+    assert read("search", body.replace(b"name=", b"x="), content_type) == 400
+    assert read("search", b"no form", content_type) == read("search", b"text=%ff", FORM) == 400
+    assert read("search", body, content_type.replace("form-data", "mixed")) == 415
+
+
+def test_forms_have_limits() -> None:
+    most = [(f"f{number}", (None, "")) for number in range(forms.MAX_FIELDS)]
+    assert len(read("search", *form(*most))[1]) == forms.MAX_FIELDS
+    assert read("search", *form(*most, most[0])) == read("search", b"a=&" * forms.MAX_FIELDS, FORM) == 400
+    long = "x" * forms.MAX_TEXT_BYTES
+    assert read("search", *form(("a", (None, long)))) == read("search", f"a={long}".encode(), FORM) == 413
+    assert read("search", *form(("a", ("a.txt", long * 2)))) == ([], {"a": long.encode() * 2})
+
+
+@pytest.mark.parametrize("has_pydantic", [True, False])
+def test_a_body_that_is_not_json_goes_to_a_function_that_takes_bytes(
+    has_pydantic: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if has_pydantic:
+        pytest.importorskip("pydantic")
+    else:
+        monkeypatch.delitem(sys.modules, "pydantic", raising=False)
+    for content_type in "", FORM, "image/jpeg":
+        for body in JPEG, b"[not JSON", b"12", b"a=b":
+            assert read("classify", body, content_type, b"top_k=3") == ([body], {"top_k": "3"})
+    assert read("classify", b'["text", 3]') == (["text", 3], {})
+    assert read("classify", b"top_k=3&image=text", FORM) == ([], {"top_k": "3", "image": "text"})
+    assert read("classify", JPEG, JSON) == read("search", JPEG) == read("search", JPEG, FORM) == 400
+    assert read("search", b'{"text": "a=b"', FORM) == 400 and read("search", b"12", FORM) == 422
+
+
+def test_a_query_has_arguments_beside_our_own_parameters() -> None:
+    assert read("classify", b'["a"]', JSON, b"top_k=3&limit=mail&wait=false") == (["a"], {"top_k": "3"})
+    assert read("classify", b"limit=3&image=", FORM, b"limit=mail") == ([], {"limit": "3", "image": ""})
+    assert read("search", query=b"any=1&tags=a&tags=b") == ([], {"any": "1", "tags": ["a", "b"]})
+    assert read("classify", query=b"topk=3") == read("unknown", query=b"a=1") == 400
+    assert read("classify", b'{"top_k": 1}', JSON, b"top_k=3") == 422
+
+
+TEXTS = st.text(st.sampled_from('a"\\,[]{}:é😀 \n'), max_size=4)
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | TEXTS,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3),
+    max_leaves=8,
+)
+
+
+@settings(max_examples=200, deadline=None, derandomize=True, database=None)
+@given(VALUES, st.sampled_from([None, 1]), st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]), st.data())
+def test_a_body_is_read_as_python_reads_it(value: Any, indent: Any, encoding: str, data: Any) -> None:
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    place = data.draw(st.integers(0, len(text)))
+    for each in text, text[:place] + data.draw(st.sampled_from(',:"]} ')) + text[place + 1 :]:
+        try:
+            parsed = json.loads(each)
+            expected = {list: (parsed, {}), dict: ([], parsed)}.get(type(parsed), 422)
+        except ValueError:
+            expected = 400
+        assert not each.strip() or read("f", each.encode(encoding), JSON) == expected
+
+
+def test_a_dag_has_a_list_for_each_function() -> None:
+    found = call("d", '{"f": ["é", [2]], "g": []}'.encode(), "text/plain", is_dag=True).function_args
+    assert {name: [*map(from_value, each.values)] for name, each in found.items()} == {
+        "f": ["é", [2]],
+        "g": [],
+    }
+
+
+def test_a_large_body_gets_the_answers_of_a_small_one() -> None:
+    numbers = [*range(100_000)]
+    body = json.dumps({"é": "😀", "x": numbers, "y": {"a": 1}}, ensure_ascii=False).encode()
+    assert not json_bodies.are_small([body])
+    assert read("f", body) == ([], {"é": "😀", "x": numbers, "y": {"a": 1}})
+    assert read("f", body[:-1]) == read("f", body.replace(b'"a": 1', b'"a": 1, "a": 2')) == 400
+
+
+def test_json_has_limits() -> None:
+    assert (
+        len(read("f", json.dumps([0] * json_bodies.MAX_ARGUMENTS).encode())[0]) == json_bodies.MAX_ARGUMENTS
+    )
+    assert read("f", b"[" + b"0," * 1_000_000 + b"0]") == 422
+    assert read("f", b"[[" + b"{}," * 3_000_000 + b"{}]]") == 413
+    assert len(read("f", b"[[" + b"0," * 3_000_000 + b"0]]")[0][0]) == 3_000_001
+
+
+def test_large_arguments_are_compared_without_parsing_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    def hash_of(last: bytes) -> bytes:
+        arguments = call("f", b"[[" + b"0," * 100_000 + last + b"]]", JSON).arguments
+        with monkeypatch.context() as patch:
+            patch.setattr(json, "loads", lambda *given: pytest.fail("it was parsed"))
+            hash_arguments(arguments)
+        return arguments.hash
+
+    assert hash_of(b"0") == hash_of(b"0") != hash_of(b"1")
