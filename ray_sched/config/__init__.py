@@ -230,7 +230,10 @@ class KvsConfig:
         86_400, "Results expire after this time unless the caller chose their store key; 0: never.", minimum=0
     )
     max_bytes: int = setting(
-        2**32, "Size of the embedded store. Writes that would exceed it are refused.", minimum=1 << 20
+        2**32,
+        "Memory for the content of the embedded store. Writes that would exceed it are refused. With "
+        "`kvs.path`, large values are only on the disk, and do not count.",
+        minimum=1 << 20,
     )
     timeout_s: float = setting(3.0, "Time that one try of a request to the store may take.", minimum=0.05)
     cache_age_s: float = setting(
