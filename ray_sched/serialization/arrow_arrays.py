@@ -6,6 +6,9 @@ pyarrow no longer has that function, but it can still read the parts of its form
 2. A stream of one record batch, which describes the object. It is a tree of unions, whose fields are named
    after the numbers of Python's types. An object of another type is a dictionary: `_pytype_` and `data`.
 3. Each array as a tensor, from the next multiple of 64 bytes on.
+
+Cloudburst itself asks for pyarrow 0.14. That version has the number of arrays in the second word, and its
+numbers of types are lower by one. Its arrays of objects cannot be read.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import datetime
 import itertools
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization import unpickling
@@ -35,6 +38,12 @@ _FROM_DATA: Final[dict[str, Callable[[Any], Any]]] = {
 }
 
 
+class _Context(NamedTuple):
+    arrays: Sequence[Any]
+    shift: int
+    """What has to be added to the numbers of types."""
+
+
 def read_array(body: bytes) -> Any:
     """Return the NumPy array. Raises BadMessageError for a data frame, and if pyarrow is missing."""
     try:
@@ -49,13 +58,15 @@ def read_array(body: bytes) -> Any:
         reader.seek(COUNTS.size)
         tree = pa.ipc.open_stream(reader).read_next_batch()["list"]
         tree.validate()
-        if (kind := _type_in(tree)) not in _ARRAYS:
+        _, of_old_version, count, _ = COUNTS.unpack_from(body)
+        shift = int(bool(of_old_version))
+        if (kind := _type_in(tree, shift)) not in _ARRAYS:
             raise _unreadable(kind)
         arrays = []
-        for _ in range(COUNTS.unpack_from(body)[2]):
+        for _ in range(of_old_version or count):
             reader.seek(-(-reader.tell() // ALIGNMENT) * ALIGNMENT)
             arrays.append(np.array(pa.ipc.read_tensor(reader).to_numpy()))  # a copy that can be changed
-        (array,) = _objects(tree, arrays)
+        (array,) = _objects(tree, _Context(arrays, shift))
     except BadMessageError:
         raise
     except Exception as error:  # the tree may have any shape, and pickles in it
@@ -63,29 +74,27 @@ def read_array(body: bytes) -> Any:
     return array
 
 
-def _type_in(tree: Any) -> str:
+def _type_in(tree: Any, shift: int) -> str:
     """Return the type of the whole object, without reading its parts."""
-    (field,) = [field.name for field in tree.type if field.name != "0"]
-    if int(field) != _DICT:
-        return "np.array" if int(field) == _ARRAY else "object"
-    return next(
-        (str(item["vals"].as_py()) for item in tree[0].value if item["keys"].as_py() == "_pytype_"), "dict"
-    )
+    (field,) = [int(field.name) + shift for field in tree.type if field.name != "0"]
+    if field != _DICT:
+        return "np.array" if field == _ARRAY else "object"
+    return next((str(item[1].as_py()) for item in tree[0].value if item[0].as_py() == "_pytype_"), "dict")
 
 
-def _objects(union: Any, arrays: Sequence[Any]) -> list[Any]:
+def _objects(union: Any, context: _Context) -> list[Any]:
     """Return the objects in one level of the tree."""
     if not len(union):  # it has no buffers, and pyarrow ends the process if they are read
         return []
     fields = {
-        code: _field(int(field.name), union.field(index), arrays)
+        code: _field(int(field.name) + context.shift, union.field(index), context)
         for index, (code, field) in enumerate(zip(union.type.type_codes, union.type, strict=True))
     }
     places = zip(union.type_codes.to_pylist(), union.offsets.to_pylist(), strict=True)
     return [fields[code][offset] for code, offset in places]
 
 
-def _field(kind: int, field: Any, arrays: Sequence[Any]) -> list[Any]:
+def _field(kind: int, field: Any, context: _Context) -> list[Any]:
     """Return the objects of one type in a level of the tree."""
     if kind < _TIME or not len(field):
         return list(field.to_pylist())
@@ -93,12 +102,12 @@ def _field(kind: int, field: Any, arrays: Sequence[Any]) -> list[Any]:
         epoch = datetime.datetime(1970, 1, 1)
         return [epoch + datetime.timedelta(microseconds=each) for each in field.view("int64").to_pylist()]
     if kind == _ARRAY:
-        return [arrays[number] for number in field.to_pylist()]
+        return [context.arrays[number] for number in field.to_pylist()]
     if kind == _DICT:
-        keys, values = (_objects(field.values.field(name), arrays) for name in ("keys", "vals"))
+        keys, values = (_objects(field.values.field(index), context) for index in (0, 1))
         items: list[Any] = [*zip(keys, values, strict=True)]
     elif kind in _CONTAINERS:
-        items = _objects(field.values, arrays)
+        items = _objects(field.values, context)
     else:
         raise _unreadable("Arrow buffer or tensor")
     make = _CONTAINERS.get(kind, _from_items)
