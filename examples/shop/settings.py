@@ -3,7 +3,7 @@ from pathlib import Path
 SECRET_KEY = "only for this example"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 ROOT_URLCONF = "shop.views"
-INSTALLED_APPS = ["django_tasks", "shop"]
+INSTALLED_APPS = ["django_tasks", "ray_sched.django", "shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {
     "default": {

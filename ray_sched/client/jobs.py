@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from google.protobuf.message import Message
 
-from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
+from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters, is_django_task
 from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.stored_values import StoredValues
@@ -289,8 +289,9 @@ class Jobs(StoredValues):
 
         Args:
             name: The name of the schedule.
-            function: A function, a DAG with a name, or the name of a registered function. The jobs have its
-                options, which must not include `key`, `delay_s` or `at`.
+            function: A function, a [task of Django](django.md), a DAG with a name, or the name of a
+                registered function. The jobs have its options, which must not include `key`, `delay_s` or
+                `at`.
             cron: Minute, hour, day, month and day of the week, such as "30 2 * * *", or a name such as
                 "@daily". With six fields, the first one is the second.
             args: The function's arguments.
@@ -316,11 +317,23 @@ class Jobs(StoredValues):
         if nesting.is_importing():  # an executor imports the module, perhaps an old one, that has this line
             return
         requests = self._job_requests()
-        header, schedule.arguments = self._remote(function).for_schedule(self, args, {**(kwargs or {})})
+        keywords = {**(kwargs or {})}
+        if is_django_task(function):
+            function = self._function_of_task(function, args, keywords)
+        header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         schedule.header, schedule.program = header.SerializeToString(), self.calls.program_of_jobs()
         self.calls.needs.send(schedule.program, header.name)
         requests.schedule(schedule)
+
+    def _function_of_task(self, task: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+        backend = task.get_backend()
+        if not hasattr(backend, "remote_function"):
+            raise BadMessageError(
+                f"the task {task.module_path} has the backend {task.backend!r}, which is not "
+                "ray_sched.django.Backend: give task.using(backend=...)"
+            )
+        return backend.remote_function(task, self, args, keywords)
 
     def schedules(self) -> builtins.list[Schedule]:
         """Return all schedules, ordered by name."""

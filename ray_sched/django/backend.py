@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import builtins
+import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from types import ModuleType
 from typing import Any
-
-from django.utils import timezone
 
 from ray_sched.client import declared
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.jobs import Job
-from ray_sched.client.options import Options
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.code import declarations
-from ray_sched.django.framework import BaseTaskBackend, exceptions, signals
+from ray_sched.django.commits import send_at_commit, send_early, send_now
+from ray_sched.django.framework import BaseTaskBackend, base, exceptions
+from ray_sched.django.jobs import GROUP_IS_DOWN, TaskJob, check_deployed, options_of
+from ray_sched.django.outbox import find_row, has_outbox
 from ray_sched.django.queues import TaskQueues
-from ray_sched.django.results import Enqueued, as_in_project, change, fail, succeed, task_named
+from ray_sched.django.results import Note, as_in_project, fail, succeed, task_named
 from ray_sched.django.running import function_of
-from ray_sched.errors import CallCancelledError, ExecutionError, FunctionNotFoundError
+from ray_sched.errors import CallCancelledError, ExecutionError
 
 
 class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -30,60 +30,78 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self._queues = TaskQueues(alias, self.queues, self.options)
-        self._limited: set[tuple[Client, str]] = set()
-        """The queues whose limits were set."""
+        self.task_queues = TaskQueues(alias, self.queues, self.options)
 
     def validate_task(self, task: Any) -> None:
         """Validate a new task. On an executor that imports an app, also declare the task as a function."""
         super().validate_task(task)
-        if declarations.collected is not None and task.module_path not in declarations.collected:
-            declared.function(function_of(task), name=task.module_path)
+        _declare(task)
+
+    @staticmethod
+    def declare_tasks() -> None:
+        """Declare the imported tasks of other backends, too: `task.using(backend=...)` may choose ours."""
+        for module in [*sys.modules.values()]:
+            for value in [*vars(module).values()] if type(module) is ModuleType else ():
+                if issubclass(type(value), base.Task):  # `isinstance` would evaluate Django's lazy objects
+                    _declare(value)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the task's result when its job is on disk. Raises as `RemoteFunction.enqueue`."""
+        """Make a job of a task: at the commit if a transaction is open, and otherwise at once.
+
+        Without the outbox, this raises as `RemoteFunction.enqueue`, and so does the commit.
+        """
         self.validate_task(task)
-        result = Enqueued(task, args, kwargs, timezone.now()).result("", "READY")
-        note = Enqueued(task, result.args, result.kwargs, result.enqueued_at).note()
-        client = declared.default_client()
-        options = replace(self._options_of(task, client), note=note)
-        try:
-            job = RemoteFunction[..., Any](client, task.module_path, options=options).enqueue(
-                *result.args, **result.kwargs
-            )
-        except FunctionNotFoundError:
-            raise FunctionNotFoundError(
-                f"the task {task.module_path} is not deployed: ray-sched deploy {task.func.__module__} "
-                "--env DJANGO_SETTINGS_MODULE --setup django:setup"
-            ) from None
-        change(result, id=job.id)
-        signals.task_enqueued.send(type(self), task_result=result)
+        job = TaskJob.new(task, args, kwargs)
+        result = job.note.result(task, job.id, "READY")
+        if self.task_queues.named(task.queue_name).on_commit:
+            send_at_commit(job, result)
+        else:
+            send_now(job, result)
         return result
 
-    def _options_of(self, task: Any, client: Client) -> Options:
-        options, limit = self._queues.named(task.queue_name)
-        if options.limit and (client, options.limit) not in self._limited:
-            with unless_down(client._host):
-                client.limit(options.limit, **limit)
-            self._limited.add((client, options.limit))
-        at = task.run_after
-        if at is not None and timezone.is_naive(at):
-            at = timezone.make_aware(at, timezone.get_default_timezone())
-        return replace(options, priority=int(task.priority), at=at)
+    def remote_function(
+        self, task: Any, client: Client, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> RemoteFunction[..., Any]:
+        """Return a task with these arguments as a function of a schedule: see `Client.schedule`."""
+        check_deployed(client, task.module_path)
+        options = options_of(Note.of_task(task, args, kwargs, None), client)
+        return RemoteFunction(client, task.module_path, options=options)
 
     def get_result(self, result_id: str) -> Any:
         """Return the present state of a task. Raises Django's TaskResultDoesNotExist."""
-        client = declared.default_client()
-        job, note = client.job_with_note(str(result_id))
-        task = task_named(job.function) if job and note else None
-        if job is None or task is None:
+        id = str(result_id)
+        send_early(id)
+        unsent = find_row(id) if has_outbox() else None  # first, because its row goes after it is sent
+        try:
+            result = _result_in_group(id)
+        except GROUP_IS_DOWN:
+            if unsent is None:
+                raise
+            result = None
+        if result is None and unsent is not None and (task := task_named(unsent.function)) is not None:
+            result = unsent.note.result(task, id, "READY")
+        if result is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
-        status = "READY" if job.state == "waiting" else "RUNNING"
-        started_at = as_in_project(job.started_at)
-        result = Enqueued.of_note(task, note).result(job.id, status, job.attempts, started_at)
-        if job.ended_at is not None:
-            _add_end(result, job, client)
         return result
+
+
+def _declare(task: Any) -> None:
+    if declarations.collected is not None and task.module_path not in declarations.collected:
+        declared.function(function_of(task), name=task.module_path)
+
+
+def _result_in_group(id: str) -> Any:
+    """Return the `TaskResult` of a job; None if the group lists no such task."""
+    client = declared.default_client()
+    job, note = client.job_with_note(id)
+    task = task_named(job.function) if job and note else None
+    if job is None or task is None:
+        return None
+    status = "READY" if job.state == "waiting" else "RUNNING"
+    result = Note.parse(note).result(task, job.id, status, job.attempts, as_in_project(job.started_at))
+    if job.ended_at is not None:
+        _add_end(result, job, client)
+    return result
 
 
 def _add_end(result: Any, job: Job, client: Client) -> None:

@@ -10,37 +10,42 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from ray_sched.django.framework import base
+from ray_sched.django.framework import base, normalize_json
 from ray_sched.serialization.values import dumps, loads
 
 WORKER: Final = "ray_sched"
 """Stands for each executor in `worker_ids`."""
 
 
-class Enqueued(NamedTuple):
-    """A task as it was enqueued."""
+class Note(NamedTuple):
+    """How a task was enqueued. It has only built-in values, so later versions can read it."""
 
-    task: Any
+    using: dict[str, Any]
+    """The keywords of `Task.using`."""
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     at: datetime | None
 
-    def note(self) -> bytes:
-        """Return what is stored with the job. It has only built-in values, so later versions can read it."""
-        task = self.task
-        using = {"priority": task.priority, "queue_name": task.queue_name, "backend": task.backend}
-        using["run_after"] = task.run_after
-        return dumps({"using": using, "args": self.args, "kwargs": self.kwargs, "at": self.at})
+    @classmethod
+    def of_task(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], at: datetime | None) -> Note:
+        """Raises TypeError if the arguments are not JSON."""
+        using = {name: getattr(task, name) for name in ("priority", "queue_name", "backend", "run_after")}
+        return cls(using, normalize_json(args), normalize_json(kwargs), at)
+
+    def serialized(self) -> bytes:
+        return dumps(self._asdict())
 
     @classmethod
-    def of_note(cls, task: Any, note: bytes) -> Enqueued:
-        parts = loads(note)
-        return cls(task.using(**parts["using"]), parts["args"], parts["kwargs"], parts["at"])
+    def parse(cls, serialized: bytes) -> Note:
+        return cls(**loads(serialized))
 
-    def result(self, id: str, status: str, attempts: int = 0, started_at: datetime | None = None) -> Any:
-        """Return the task's `TaskResult`. Raises TypeError if the arguments are not JSON."""
+    def result(
+        self, task: Any, id: str, status: str, attempts: int = 0, started_at: datetime | None = None
+    ) -> Any:
+        """Return the `TaskResult` of the task that was enqueued in this way."""
+        is_same = all(getattr(task, name) == value for name, value in self.using.items())
         return base.TaskResult(
-            task=self.task,
+            task=task if is_same else task.using(**self.using),
             id=id,
             status=base.TaskResultStatus(status),
             enqueued_at=self.at,
@@ -49,7 +54,7 @@ class Enqueued(NamedTuple):
             last_attempted_at=started_at,
             args=self.args,
             kwargs=self.kwargs,
-            backend=self.task.backend,
+            backend=self.using["backend"],
             errors=[],
             worker_ids=[WORKER] * attempts,
         )

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import traceback
-from collections.abc import Callable
 from typing import Any
 
 from django.utils import timezone
 
+from ray_sched.code.around import with_around
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.django.connections import fresh_connections
-from ray_sched.django.framework import base, normalize_json, signals
-from ray_sched.django.results import Enqueued, fail, succeed
+from ray_sched.django.framework import IS_BACKPORT, base, normalize_json, signals
+from ray_sched.django.results import Note, fail, succeed
 from ray_sched.errors import HttpError
 from ray_sched.runtime import nesting
+from ray_sched.serialization.lazy_annotations import read_signature
 
 
-def function_of(task: Any) -> Callable[..., Any]:
+def function_of(task: Any) -> Any:
     """Return a function that runs a task. It has the task's parameters, without the context."""
 
     @functools.wraps(task.func)
@@ -25,21 +26,18 @@ def function_of(task: Any) -> Callable[..., Any]:
         running = nesting.current()
         assert running is not None
         [request] = running.requests
-        if note := request.header.fields.note:
-            enqueued = Enqueued.of_note(task, note)
-        else:  # a schedule or an HTTP request has called it by its name
-            enqueued = Enqueued(task, args, kwargs, None)
-        result = enqueued.result(request.id, "RUNNING", request.attempt, timezone.now())
-        with fresh_connections():
-            return ray_sched_attempt(result, is_last=request.attempt > request.header.retries)
+        serialized = request.header.fields.note  # a call by the task's name has none
+        note = Note.parse(serialized) if serialized else Note.of_task(task, args, kwargs, None)
+        result = note.result(task, request.id, "RUNNING", request.attempt, timezone.now())
+        return ray_sched_attempt(result, request)
 
-    signature = inspect.signature(task.func)
+    signature = read_signature(task.func)
     parameters = [*signature.parameters.values()][task.takes_context :]
     ray_sched_task.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    return ray_sched_task
+    return with_around(ray_sched_task, fresh_connections)
 
 
-def ray_sched_attempt(result: Any, *, is_last: bool) -> Any:
+def ray_sched_attempt(result: Any, request: RunRequest) -> Any:
     """Run a task, and send Django's signals. An attempt that is repeated does not finish its task."""
     task = result.task
     sender = type(task.get_backend())
@@ -48,9 +46,12 @@ def ray_sched_attempt(result: Any, *, is_last: bool) -> Any:
     try:
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
     except BaseException as error:
+        is_last = request.attempt > request.header.retries
         if is_last or (isinstance(error, HttpError) and error.status < 500):
             fail(result, type(error), traceback.format_exc(), timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
+            if not IS_BACKPORT:  # at that signal, Django logs the error below the logger `django`
+                request.logged_error = error
         raise
     succeed(result, value, timezone.now())
     signals.task_finished.send_robust(sender, task_result=result)  # the work is done, whatever they raise

@@ -136,7 +136,9 @@ class _Unpickler(pickle.Unpickler):
 
     def _class(self, module: str, name: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
         """Return the program's class of this name, or make the one that was sent."""
-        own = getattr(module_of(module), name, None)
+        own: Any = module_of(module)
+        for part in name.split("."):  # a class may be inside another one, as `Order.DoesNotExist` is
+            own = getattr(own, part, None)
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             return make(*args)
         self._own.add(own)

@@ -11,13 +11,15 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
+from ray_sched.config import Config
+from ray_sched.journal.runtime_folder import remove_files
 from tests.commands import PATIENCE_S, RAY_SCHED, Up, run
 from tests.programs.conftest import Program
 
@@ -139,6 +141,22 @@ class RunningGroup:
     def kill(self, title: str) -> None:
         [process] = self.processes(title)
         process.kill()
+
+    def kill_all(self) -> None:
+        """Kill the group with its Ray cluster. As after a crash of the machine, only the store is left."""
+        tests = {psutil.Process(), *psutil.Process().children(recursive=True)}
+        found = [
+            process
+            for process in psutil.process_iter(["environ"])
+            if (process.info["environ"] or {}).get("RAY_SCHED_STATE_DIR") == str(self._folder)
+            and process not in tests
+        ]
+        assert {*self.processes("Ingress")} < {*found}
+        for process in found:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(found, PATIENCE_S)
+        remove_files(Config().replace(host=self.host))
 
     def http(self, path: str, body: Any = None, token: str = TOKEN) -> Any:
         request = urllib.request.Request(

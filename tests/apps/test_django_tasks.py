@@ -149,7 +149,8 @@ def new(): ...
 with pytest.raises(ray_sched.FunctionNotFoundError, match="__main__.new is not deployed: ray-sched deploy"):
     new.enqueue()
 
-for options in {"retry": 1}, {"retries": -1}, {"queues": {"default": {"rate": "1"}}}, {"queues": {"x": {}}}:
+of_queues = {"queues": {"default": {"rate": "1"}}}, {"queues": {"x": {}}}
+for options in {"retry": 1}, {"retries": -1}, {"on_commit": "no"}, *of_queues:
     with pytest.raises(django.core.exceptions.ImproperlyConfigured, match="TASKS"):
         ray_sched.django.Backend("other", {"OPTIONS": options})
 """

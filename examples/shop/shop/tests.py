@@ -12,9 +12,8 @@ RECORDED = {"default": {"BACKEND": "django_tasks.backends.dummy.DummyBackend", "
 @override_settings(TASKS=RECORDED)
 class Orders(TestCase):
     def test_an_order_is_charged_once(self) -> None:
-        with self.captureOnCommitCallbacks(execute=True):
-            self.client.post("/orders/17/apples")
-            self.client.post("/orders/17/apples")
+        self.client.post("/orders/17/apples")
+        self.client.post("/orders/17/apples")
         [enqueued] = tasks.charge.get_backend().results
         assert enqueued.task.call(*enqueued.args) == 3
         assert Order.objects.get(number=17).paid == 3

@@ -1,5 +1,3 @@
-from functools import partial
-
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.shortcuts import get_object_or_404
@@ -15,12 +13,9 @@ from shop.tasks import charge
 def buy(request: HttpRequest, number: int, article: str) -> JsonResponse:
     _, is_new = Order.objects.get_or_create(number=number, defaults={"article": article})
     if is_new:  # a customer who clicks twice pays once
-        transaction.on_commit(partial(start_payment, number))  # earlier, the task would not find the order
+        payment = charge.enqueue(number)  # it starts after the commit
+        Order.objects.filter(number=number).update(task_id=payment.id)
     return JsonResponse({"order": number}, status=202)
-
-
-def start_payment(number: int) -> None:
-    Order.objects.filter(number=number).update(task_id=charge.enqueue(number).id)
 
 
 def show(request: HttpRequest, number: int) -> JsonResponse:

@@ -35,7 +35,8 @@ class Selection:
             raise BadMessageError(f"since = {since!r} is not allowed: give a datetime with a time zone")
         if older_than is not None and (not isinstance(older_than, timedelta) or older_than < timedelta()):
             raise BadMessageError(f"older_than = {older_than!r} is not allowed: give a positive timedelta")
-        name = function if isinstance(function, str) else getattr(function, "title", None)
+        attribute = "module_path" if is_django_task(function) else "title"
+        name = function if isinstance(function, str) else getattr(function, attribute, None)
         self.state = None if state is None else check_name("a state", state)
         self._function = None if function is None else check_name("a function", name)
         self._since = None if since is None else since.timestamp()
@@ -51,6 +52,10 @@ class Selection:
     def no_match(self, which: str) -> RefusedError:
         of_function = f" of {self._function!r}" if self._function else ""
         return RefusedError(f"no job{of_function} matches that {which}: `ray-sched jobs` lists all of them")
+
+
+def is_django_task(function: object) -> bool:
+    return hasattr(type(function), "get_backend") and hasattr(type(function), "module_path")
 
 
 def has_filters(id: str | None, filters: Mapping[str, Any]) -> bool:

@@ -6,6 +6,7 @@ import contextvars
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -340,6 +341,22 @@ class CallMaker:
         """Return the program id with which the ids of this thread's jobs begin."""
         return detached(nesting.program_of_calls() or self._program)
 
+    def offer_job(
+        self, id: str, name: str, args: Sequence[Any], keywords: Mapping[str, Any], options: Options,
+        timeout_s: float,
+    ) -> Future[Any]:  # fmt: skip
+        """Send a job with a given id. Return a future whose `raw` waits until it is on disk.
+
+        Any program may send the job again: the group ignores an id that it still lists. Raises as
+        `call_function`.
+        """
+        future: Future[Any] = Future(_function_named(name), id, None, *self._futures.links)
+        call = OpenCall(future, self._headers.of(name, False, options, "normal", b""), b"", timeout_s, None)
+        call.dependencies, call.wants_result = ArgumentDependencies(), False
+        shares = self._files.may_use_files(options, False)
+        given = build_arguments(future.what, name, args, keywords, call.dependencies, shares)
+        return self._start(call, given, options)
+
     def _name_needs(self, program: str, function: str) -> None:
         if self._peer.has(Feature.JOBS):
             self._needs.send(program, function)
@@ -353,7 +370,9 @@ class CallMaker:
         locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
         if self._connection.is_in_callback():
             self._connection._is_done(accepted, math.inf)
-        id = accepted.raw().decode()
+        # With futures, the job may have to wait in this program for their calls.
+        with nullcontext() if call.dependencies.futures else nesting.keeping_executor():
+            id = accepted.raw().decode()
         check, call.check, accepted.keyed = call.check, None, None
         if id == accepted.id:
             future = self._finder.future_of_job(accepted.what, id, call.timeout_s, made=made)

@@ -110,6 +110,7 @@ class Calls:
         self.block_maker = maker.block_maker
         self.call_dag = maker.call_dag
         self.send = maker.send
+        self.offer_job = maker.offer_job
         self.program_of_jobs = maker.program_of_jobs
         self.cancel = futures.cancel
         self.cancel_all = futures.cancel_all

@@ -1,9 +1,11 @@
-"""Finds the modules in which a Django project may have tasks, for `deploy --django`."""
+"""Finds the tasks of a Django project, and the modules that may have some."""
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import pkgutil
+import sys
 from collections.abc import Iterator
 
 from ray_sched.errors import DeployError
@@ -34,6 +36,20 @@ def task_modules() -> Iterator[str]:
             yield from _with_submodules(f"{app.name}.tasks")
     if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         yield urls
+
+
+def declare_tasks() -> None:
+    """Let our backend declare all imported tasks, if the release is a Django project with this backend."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return
+    from django.utils.module_loading import import_string
+
+    for backend in getattr(settings, "TASKS", {}).values():
+        with contextlib.suppress(ImportError, KeyError):  # Django reports that when a task uses the backend
+            if declare := getattr(import_string(backend["BACKEND"]), "declare_tasks", None):
+                declare()
+                return
 
 
 def _with_submodules(module: str) -> Iterator[str]:

@@ -30,7 +30,7 @@ from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
 from ray_sched.errors import DeployError
-from ray_sched.executor.code.django_tasks import set_up_django, task_modules
+from ray_sched.executor.code.django_tasks import declare_tasks, set_up_django, task_modules
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -114,6 +114,7 @@ class LoadedRelease:
                     set_up_django()
                 for module in modules or task_modules():
                     importlib.import_module(module)
+                declare_tasks()
         finally:
             declarations.collected = None
         prefixes = tuple(f"{module}." for module in modules) or ""

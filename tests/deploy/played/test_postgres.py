@@ -2,50 +2,23 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import signal
-import subprocess
-import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import ray_sched
 from tests.apps.shop import DEPLOY, Shop, running_group
+from tests.postgres import running_postgres
 from tests.waiting import eventually
 
 
 @pytest.fixture
 def database() -> Iterator[dict[str, Any]]:
-    """Yield Django's settings for a server that listens only in a folder of its own."""
-    folders = [*map(str, Path("/usr/lib/postgresql").glob("*/bin")), os.environ["PATH"]]
-    initdb = shutil.which("initdb", path=os.pathsep.join(folders))
-    if initdb is None:
-        end = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        end("there is no PostgreSQL: apt-get install postgresql")
-    programs, user = Path(initdb).parent, "nobody" if os.getuid() == 0 else None  # it refuses to run as root
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        if user is not None:
-            shutil.chown(folder, user)
-        subprocess.run([initdb, "--no-sync", "-U", "shop", "data"], cwd=folder, user=user, check=True)
-        command = [programs / "postgres", "-D", "data", "-k", folder, "-h", "", "-F"]
-        with subprocess.Popen(command, cwd=folder, user=user) as server:
-            try:
-                asking = [programs / "pg_isready", "-h", folder, "-U", "shop", "-d", "postgres"]
-                eventually(lambda: subprocess.call(asking) == 0, "PostgreSQL has started")
-                yield {
-                    "ENGINE": "django.db.backends.postgresql",
-                    "HOST": folder,
-                    "USER": "shop",
-                    "NAME": "postgres",
-                }
-            finally:
-                server.send_signal(signal.SIGINT)
+    with running_postgres() as settings:
+        yield settings
 
 
 def test_each_order_has_one_receipt_across_a_deployment_and_a_rollback(

@@ -1,0 +1,123 @@
+"""The job of a task, and how it gets to the group.
+
+A job has the id of its `TaskResult`. That id is made before the job is sent, and serves as its idempotency
+key: the group ignores a job whose id it still lists. So any process may send a job again.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django.utils import timezone
+
+from ray_sched.client import declared
+from ray_sched.client.client import Client
+from ray_sched.client.future import Future
+from ray_sched.client.options import Options
+from ray_sched.client.transport.port_probe import unless_down
+from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.django.framework import task_backends
+from ray_sched.django.results import Note
+from ray_sched.errors import FunctionNotFoundError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.runtime import nesting
+
+GROUP_IS_DOWN = NotRunningError, TimedOutError
+
+
+class TaskJob(NamedTuple):
+    id: str
+    function: str
+    note: Note
+
+    @classmethod
+    def new(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskJob:
+        return cls(_new_id(), task.module_path, Note.of_task(task, args, kwargs, timezone.now()))
+
+    def as_json(self) -> str:
+        """Return what the outbox stores. Later versions must be able to read it."""
+        return json.dumps({"function": self.function, **self.note._asdict()}, default=datetime.isoformat)
+
+    @classmethod
+    def of_json(cls, id: str, text: str) -> TaskJob:
+        parts = json.loads(text)
+        using = parts["using"] | {"run_after": _time(parts["using"]["run_after"])}
+        return cls(id, parts["function"], Note(using, parts["args"], parts["kwargs"], _time(parts["at"])))
+
+
+def _time(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)
+
+
+def _new_id() -> str:
+    """Return an id without asking a client: the group may be down. The ids of a process sort by their age."""
+    program, numbers = _ids_of(os.getpid())
+    return f"{program}-{next(numbers):012}"
+
+
+@functools.cache
+def _ids_of(pid: int) -> tuple[str, Iterator[int]]:
+    """Return the start and the numbers of a process's ids. A forked process needs its own."""
+    return detached(secrets.token_hex(ID_LENGTH // 2)), itertools.count(1)
+
+
+def check_deployed(client: Client, function: str) -> None:
+    """Raise FunctionNotFoundError unless the group has a task, and NotRunningError if the group is down."""
+    client.warn_unless_durable(stacklevel=2)
+    try:
+        with unless_down(client._host):
+            client.check_function(function, None)
+    except FunctionNotFoundError:
+        module = os.environ.get("DJANGO_SETTINGS_MODULE", "SETTINGS")
+        raise FunctionNotFoundError(
+            f"the task {function} is not deployed: ray-sched deploy --django {module}"
+        ) from None
+
+
+def options_of(note: Note, client: Client) -> Options:
+    """Return the options of a task's job, and set the limit of its queue if that is due."""
+    using = note.using
+    options: Options = task_backends[using["backend"]].task_queues.options_in(client, using["queue_name"])
+    at = using["run_after"]
+    if at is not None and timezone.is_naive(at):
+        at = timezone.make_aware(at, timezone.get_default_timezone())
+    return replace(options, priority=int(using["priority"]), at=at, note=note.serialized())
+
+
+def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
+    """Send jobs in their order, and wait until they are on disk. They share the group's writes.
+
+    Returns the errors by id. A job that fails does not keep back the others, unless the group is down.
+    """
+    errors: dict[str, Exception] = {}
+    offers: list[tuple[Client, Future[Any]]] = []
+    for position, job in enumerate(jobs):
+        try:
+            offers.append(_offer(job))
+        except GROUP_IS_DOWN as error:
+            errors |= {each.id: error for each in jobs[position:]}
+            break
+        except Exception as error:  # for example, the settings no longer have its backend
+            errors[job.id] = error
+    with nesting.keeping_executor():
+        for client, offer in offers:
+            try:
+                with unless_down(client._host):
+                    offer.raw()
+            except RaySchedError as error:
+                errors[offer.id] = error
+    return errors
+
+
+def _offer(job: TaskJob) -> tuple[Client, Future[Any]]:
+    client, note = declared.default_client(), job.note
+    check_deployed(client, job.function)
+    options, timeout_s = options_of(note, client), client.timeout_or_default(None)
+    return client, client.calls.offer_job(job.id, job.function, note.args, note.kwargs, options, timeout_s)
