@@ -308,11 +308,18 @@ def _bodies(signature: Signature) -> dict[str, Any]:
 
 
 def _forms(by_name: dict[str, Any]) -> dict[str, Any]:
-    """Return the schemas of the forms with these fields. Only one kind of form can have files."""
-    fields = [each for each in by_name["properties"].values() if isinstance(each, dict)]
-    if any(is_bytes(each) or is_bytes(each.get("items")) for each in fields):
-        return {MULTIPART: by_name}
-    return {MULTIPART: by_name, FORM: by_name} if fields else {}
+    """Return the schemas of the forms with these fields."""
+    if not (fields := by_name["properties"].values()):
+        return {}
+    # In a URL-encoded form, clients would send the members of an object as fields of their own.
+    return {MULTIPART: by_name, FORM: by_name} if all(map(_is_text, fields)) else {MULTIPART: by_name}
+
+
+def _is_text(schema: dict[str, Any]) -> bool:
+    """Return whether each value of a schema is one text in a form, and no file."""
+    if ways := schema.get("anyOf"):
+        return all(isinstance(way, dict) and _is_text(way) for way in ways)
+    return schema.get("type") in ("string", "integer", "number", "boolean", "null") and not is_bytes(schema)
 
 
 def _by_name(signature: Signature) -> dict[str, Any]:

@@ -109,6 +109,7 @@ def test_the_media_types_are_those_that_are_sent() -> None:
     assert (media_types(send), media_types(lambda: 1)) == (["application/json"], ["application/json", "*/*"])
     json_and_form = ["application/json", "multipart/form-data"]
     assert media_types(tokens, "body") == [*json_and_form, "application/x-www-form-urlencoded"]
+    assert media_types(send, "body") == json_and_form
     assert media_types(thumbnail, "body") == [*json_and_form, "application/octet-stream"]
 
 

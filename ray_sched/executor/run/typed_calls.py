@@ -115,9 +115,8 @@ class FunctionTypes:
                 else:
                     arguments[place] = known.read_fields(name, given if type(given) is list else [given])
             except known.Error as error:
-                if (
-                    value.type == cb.FORM and given == ""
-                ):  # browsers send the fields that nobody has filled in
+                # Browsers also send the fields that nobody has filled in.
+                if value.type == cb.FORM and given == "":
                     left_empty.append(place)
                     continue
                 problems.append(str(error))
