@@ -36,6 +36,10 @@ def records_in(content: bytes) -> Iterable[Any]:
     return itertools.chain([first], records)
 
 
+def _raise(error: OSError) -> None:
+    raise error
+
+
 class Journal:
     """A journal file, for one thread.
 
@@ -50,6 +54,8 @@ class Journal:
         """A function that returns records to replace all earlier ones, including one that is being added."""
         self.may_grow: Callable[[], bool] = lambda: False
         """Returns True if a full file gets larger. Otherwise a snapshot replaces it."""
+        self.on_error: Callable[[OSError], None] = _raise
+        """Gets the error if the records cannot be written. By default, it is raised."""
         self._takes_records = True
         self._next: RecordFile | None = None
         self._is_next_ready = False
@@ -67,7 +73,7 @@ class Journal:
         return records_in(self._file.content())
 
     def append(self, record: Any) -> None:
-        """Add a record of a change that the state already has. Raises OSError, as `rewrite` does."""
+        """Add a record of a change that the state already has. This may `rewrite` the file."""
         if not self._takes_records or self._file.append(body := marshal.dumps(record)) is not None:
             return
         if self.may_grow():
@@ -77,18 +83,19 @@ class Journal:
         self.rewrite()
 
     def rewrite(self) -> None:
-        """Replace the records by a snapshot. Raises OSError.
+        """Replace the records by a snapshot. For errors see `on_error`.
 
         After an error no record is left, because an outdated state would make the next process repeat
         finished work.
         """
         try:
             self._file = self._take_next() or self._whole_snapshot()
-        except OSError:
+        except OSError as error:
             self._file.clear()
             self._takes_records = False
-            raise
-        self._takes_records = True
+            self.on_error(error)
+        else:
+            self._takes_records = True
 
     def _open_again(self) -> None:
         """Switch to the file that is now at `path`. Raises OSError."""

@@ -51,13 +51,15 @@ class RecordFile:
 
     def append(self, record: bytes) -> int | None:
         """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""
-        at, size = self._end, len(record)
-        start = at + LENGTH_BYTES
-        if (end := start + size) + LENGTH_BYTES > self.size:
+        start = self._end + LENGTH_BYTES
+        end = start + len(record)
+        try:
+            self._map[start : end + LENGTH_BYTES] = record + END
+        except IndexError:  # the file ends before
             return None
         # The length is written last, so that a killed process leaves only complete records.
-        self._map[start : end + LENGTH_BYTES] = record + END
-        self._map[at:start], self._end = _as_length(size), end
+        self._map[self._end : start] = _as_length(end - start)
+        self._end = end
         return start
 
     def append_growing(self, record: bytes) -> None:

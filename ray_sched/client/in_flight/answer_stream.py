@@ -91,12 +91,12 @@ class AnswerStream:
         if answers.caller != self._caller:  # another client had this address before
             return None
         incoming = self._streams.get(answers.stream) or self._begin(answers.stream)
-        had_gap = incoming.seen > incoming.received
+        seen = incoming.seen
         self._unconfirmed_bytes += len(body)
         if incoming.take(answers.number):
             self.changes += 1
             return answers
-        if not had_gap:
+        if seen <= incoming.received:  # the gap is new
             self.confirm()
         return None
 

@@ -50,28 +50,6 @@ _HELD: Final[dict[str, type[State]]] = {
 }
 
 
-def detail_of(state: State) -> tuple[object, ...] | None:
-    """Return the fields of a state, as the journal has them."""
-    if type(state) is Sent:
-        return (state.executor,), state.session, state.candidates
-    if type(state) is Ended:
-        return state.kind, state.error
-    match state:
-        case HandedOver():
-            return state.executors, 0, state.candidates
-        case Paused():
-            return ("pause", state.until) if state.error is None else ("pause", state.until, state.error)
-        case NeedsArguments():
-            return "arguments", state.until
-        case NeedsInputs():
-            return ("inputs",)
-        case NeedsRules():
-            return ("rules",)
-        case RunsSteps():
-            return "steps", state.serial, state.dag
-    return None
-
-
 def state_after(event: str, detail: Any) -> State:
     """Return the state after a recorded transition. The event must not be one of the `MARKS`."""
     return _state_in(TRANSITIONS[event].after.phase, detail)
@@ -123,12 +101,12 @@ def fields_of(call: Call) -> tuple[object, ...]:
         [value] = values_of([call.result])
     entry = None
     if latest is not None:
-        entry = latest.at, latest.event, latest.scope if latest.event in MARKS else detail_of(latest.state)
+        entry = latest.at, latest.event, latest.scope if latest.event in MARKS else latest.state.detail
     return (
         call.arguments,
         call.came_at,
         state.phase,
-        detail_of(state),
+        state.detail,
         value,
         call.failures,
         call.marks,

@@ -15,6 +15,8 @@ from ray_sched.wire.calls_pb2 import Cancellation, Outcome
 QUEUED, SENT, HELD, DONE, FORGOTTEN = "queued", "sent", "held", "done", "forgotten"
 """The phases: how clients, reports and the journal name groups of states."""
 
+Detail = tuple[object, ...] | None
+"""The fields of a state, as the journal has them. `records.py` reads them."""
 Candidates = tuple[int, int]
 """How many executors were available for a function, and how many overloaded, as `ExecutorPool.sizes`."""
 
@@ -24,6 +26,7 @@ class Queued:
     """The call waits for an executor with room. Only these calls make a cluster grow."""
 
     phase: ClassVar[str] = QUEUED
+    detail: ClassVar[Detail] = None
 
 
 @dataclass(slots=True)
@@ -40,6 +43,10 @@ class Sent:
         """The executor as a tuple, like `HandedOver.executors`."""
         return (self.executor,)
 
+    @property
+    def detail(self) -> Detail:
+        return (self.executor,), self.session, self.candidates
+
 
 @dataclass(slots=True)
 class HandedOver:
@@ -49,12 +56,20 @@ class HandedOver:
     executors: tuple[Address, ...]
     candidates: tuple[Candidates, ...]
 
+    @property
+    def detail(self) -> Detail:
+        return self.executors, 0, self.candidates
+
 
 @dataclass(slots=True)
 class Held:
     """The call waits for something other than an executor. Each reason is a subclass."""
 
     phase: ClassVar[str] = HELD
+
+    @property
+    def detail(self) -> Detail:
+        raise NotImplementedError
 
 
 @dataclass(slots=True)
@@ -65,6 +80,10 @@ class Paused(Held):
     error: str | None = None
     """The error of the attempt that has just failed."""
 
+    @property
+    def detail(self) -> Detail:
+        return ("pause", self.until) if self.error is None else ("pause", self.until, self.error)
+
 
 @dataclass(slots=True)
 class NeedsArguments(Held):
@@ -72,15 +91,27 @@ class NeedsArguments(Held):
 
     until: float
 
+    @property
+    def detail(self) -> Detail:
+        return "arguments", self.until
+
 
 @dataclass(slots=True)
 class NeedsInputs(Held):
     """The call waits for the results of other calls: see `inputs.py`."""
 
+    @property
+    def detail(self) -> Detail:
+        return ("inputs",)
+
 
 @dataclass(slots=True)
 class NeedsRules(Held):
     """The call waits for its lock and its limit: see `placement/rules.py`."""
+
+    @property
+    def detail(self) -> Detail:
+        return ("rules",)
 
 
 @dataclass(slots=True)
@@ -89,6 +120,10 @@ class RunsSteps(Held):
 
     serial: int
     dag: bytes
+
+    @property
+    def detail(self) -> Detail:
+        return "steps", self.serial, self.dag
 
 
 @dataclass(slots=True)
@@ -100,12 +135,17 @@ class Ended:
     """An `Outcome.Kind`: DONE, FAILED, CANCELLED or NOT_RUN. A step may also have MAY_RETRY or INVALID."""
     error: str = ""
 
+    @property
+    def detail(self) -> Detail:
+        return self.kind, self.error
+
 
 @dataclass(slots=True)
 class Forgotten:
     """The call has left the table."""
 
     phase: ClassVar[str] = FORGOTTEN
+    detail: ClassVar[Detail] = None
 
 
 State = Queued | Sent | HandedOver | Held | Ended | Forgotten

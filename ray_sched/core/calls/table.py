@@ -257,7 +257,7 @@ class CallTable:
             if not (isinstance(call.state, before) and isinstance(state, after)):
                 raise _illegal(call, event, state)
         values = runs if results is None else records.values_of(results)
-        self.records.append((event, [*map(_id_of, calls)], now, records.detail_of(state), values))
+        self.records.append((event, [*map(_id_of, calls)], now, state.detail, values))
         if event in _LEAVING:
             self._remove(calls, event)
         else:

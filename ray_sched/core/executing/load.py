@@ -142,6 +142,9 @@ class ExecutorLoad:
         self.fill_state(status)
         self.fill_runs(status, runs(), now)
 
+    def fill_runs(self, status: internal.ThreadStatus, open_runs: int, now: float) -> None:
+        status.MergeFromString(self.take_runs(open_runs, now))
+
     def fill_state(self, status: internal.ThreadStatus) -> None:
         """Put the part of the load into a status that rarely changes."""
         status.least_depth = self.least_depth
@@ -153,18 +156,21 @@ class ExecutorLoad:
                 function=pin, microseconds=min(setup_us, 2**32 - 1), has_failed=pin in self.failed_setups
             )
 
-    def fill_runs(self, status: internal.ThreadStatus, open_runs: int, now: float) -> None:
-        """Put the number of runs and the changed run times into a status, and plan the next report."""
-        status.open = open_runs
-        if self._unreported:
-            run_times, self._unreported = self._unreported, {}
-            for name, time in run_times.items():
-                run_us = round(time.usual_us)
-                status.run_times.add(function=name, microseconds=run_us, is_first=time.is_first)
-                time.least_us, time.most_us = run_us / CHANGE, run_us * CHANGE
+    def take_runs(self, open_runs: int, now: float) -> bytes:
+        """Return a status with the number of runs and the changed run times, and plan the next report."""
+        fields = self._serialized_runs(open_runs) if open_runs or self._unreported else b""
         self._unreported_s, self.is_due = 0.0, False
         if open_runs or self._repeats == len(REPEATS_S):
             self.due_at = None
         else:
             self.due_at = now + REPEATS_S[self._repeats]
             self._repeats += 1
+        return fields
+
+    def _serialized_runs(self, open_runs: int) -> bytes:
+        status, run_times, self._unreported = internal.ThreadStatus(open=open_runs), self._unreported, {}
+        for name, time in run_times.items():
+            run_us = round(time.usual_us)
+            status.run_times.add(function=name, microseconds=run_us, is_first=time.is_first)
+            time.least_us, time.most_us = run_us / CHANGE, run_us * CHANGE
+        return status.SerializeToString()

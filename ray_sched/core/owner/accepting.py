@@ -195,7 +195,7 @@ class Accepting:
             if fitting:
                 refusals += self._add(header, ids[:fitting], arguments[:fitting], now, turn, may_send)
             return refusals
-        return self._add(header, ids, arguments, now, turn, may_send)
+        return self._add(header, ids, arguments, now, turn, may_send) if ids else []
 
     def _add(
         self,

@@ -102,7 +102,7 @@ class Availability:
         executor.left_us += run_us * runs
         if is_batch:
             executor.batch_runs = len(executor.runs)
-        if executor.left_us >= ROOM_US:  # else its room stays as it is
+        if executor.left_us >= ROOM_US + executor.round_trip_us:  # else its room stays as it is
             self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
@@ -143,11 +143,10 @@ class Availability:
             executor.others = unfinished - len(runs)
             self._update_room(executor)
             return
-        may_get_room = executor.left_us >= ROOM_US or executor.others
         if executor.batch_runs:
             executor.batch_runs = max(0, executor.batch_runs - len(runs) + unfinished)
         executor.left_us -= sum(map(deque.popleft, itertools.repeat(runs, len(runs) - unfinished)))
-        if may_get_room:
+        if not executor.has_room or executor.left_us >= ROOM_US or executor.ahead_at < math.inf:
             executor.others = 0
             self._plan_ahead(executor, now)
 

@@ -23,7 +23,7 @@ from ray_sched.core.calls.blobs import blob_prefix
 from ray_sched.core.calls.sessions import NUMBERS_PER_S
 from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.management import ManagementReports
-from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES, Outcomes, Record
+from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES, Outcomes
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.pins.events import answer_name
 from ray_sched.errors import BadMessageError
@@ -99,9 +99,10 @@ class Reports:
         self._type = internal.GPU if kind == kinds.GPU else internal.CPU
         self._kind = "" if kind in kinds.BUILT_IN else kind
         self._journal = journal
+        journal.on_error = lambda error: self._warnings.add(AT_RISK, error)
         self.outcomes = Outcomes(
             [tcp(ip, STATUS) for ip in config.scheduler_ips],
-            self._save,
+            journal.append,
             lambda: random.SystemRandom().getrandbits(63) + 1,
             int(time.time() * NUMBERS_PER_S),
             now,
@@ -143,7 +144,7 @@ class Reports:
         with self._lock:
             count = self.outcomes.recover(self._journal.records(), died)
             self._journal.snapshot = self.outcomes.snapshot
-            self._rewrite_journal()
+            self._journal.rewrite()
             self._connect()
             if has_ended:
                 self.running = False
@@ -296,7 +297,7 @@ class Reports:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
             if not self._journal.is_complete and not self._closed:  # the disk may have room again
-                self._rewrite_journal()
+                self._journal.rewrite()
             self._state = ()  # the Ingress should read all of this status
             self._send_status(self.last_utilization, blobs)
             if self.has_mgmt:
@@ -357,9 +358,8 @@ class Reports:
         if state != self._state or blobs or kept:
             self._state = () if blobs or kept else state
             self._serialize_state(utilization)
-        runs, now = internal.ThreadStatus(), time.monotonic()
-        self._load.fill_runs(runs, self.open_runs(), now)
-        message, self._unsent_bytes = self._serialized_state + runs.SerializeToString(), 0
+        now, self._unsent_bytes = time.monotonic(), 0
+        message = self._serialized_state + self._load.take_runs(self.open_runs(), now)
         for address, of_session in self.outcomes.take(now):
             status = message + of_session
             if blobs or kept:
@@ -393,18 +393,6 @@ class Reports:
         )
         self._load.fill_state(status)
         self._serialized_state = status.SerializeToString()
-
-    def _save(self, record: Record) -> None:
-        try:
-            self._journal.append(record)
-        except OSError as error:
-            self._warnings.add(AT_RISK, error)
-
-    def _rewrite_journal(self) -> None:
-        try:
-            self._journal.rewrite()
-        except OSError as error:
-            self._warnings.add(AT_RISK, error)
 
     def _push(self, address: str, message: bytes, sockets: Channels | None = None) -> None:
         if self._closed:
