@@ -26,6 +26,7 @@ import partd
 import pytest
 from dask.callbacks import Callback
 from dask.diagnostics import ProgressBar
+from dask.graph_manipulation import bind, clone
 from dask.utils import SerializableLock
 
 import ray_sched
@@ -80,6 +81,17 @@ def test_persisted_parts_stay_on_their_machine_until_they_are_dropped(client, tm
     del ones, again, futures
     gc.collect()
     eventually(lambda: not results_here(), "all are freed")
+
+
+def test_a_persisted_array_with_large_parts_can_be_cloned(client):
+    ones = da.ones(100_000, chunks=50_000).persist(scheduler=client)
+    for array in (
+        clone(ones),
+        clone(ones + 1) - 1,
+        (clone(ones) + ones) / 2,
+        bind(ones, dask.delayed(abs)(1)),
+    ):
+        assert [array.sum().compute(scheduler=each) for each in (client, "sync")] == [100_000] * 2
 
 
 def test_bags_and_delayed_values_are_persisted(client):

@@ -12,6 +12,11 @@ class KeptTask(Task):
 
     __slots__ = ()
 
+    @property
+    def block_fusion(self) -> bool:
+        """Dask's `clone` gives a task another key in the graph, but not in the task. Fusing it would fail."""
+        return True
+
     def result(self) -> Any:
         """Return the part. Code such as Dask's `assert_eq` expects values or futures in such a graph."""
         return self.func()
