@@ -31,7 +31,7 @@ from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
-from ray_sched.serialization.values import loads
+from ray_sched.serialization.small_values import loads_result
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.blocks import MAX_ITEMS
 
@@ -230,11 +230,11 @@ class Mapping:
                 block.wait_for(position, self._left_s())
             if isinstance(answer := outcomes[position], bytes):
                 try:
-                    result = loads(answer)
+                    loaded = [loads_result(answer)]
                 except BadMessageError:  # its future says what cannot be read
                     pass
                 else:
-                    yield result
+                    yield loaded.pop()  # no variable keeps the result
                     continue
             yield self._result_in(block.take_outcome(position, self._left_s()), item, first + position)
 

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import small_arguments
+from ray_sched.serialization.small_values import dumps_items
 
 BLOCK_BYTES: Final = 1 << 18
 """A block is full when it has this many bytes."""
@@ -116,7 +117,9 @@ class MapParts:
         """Make the calls for items that cannot change, and return the last future."""
         self._has_timer = True  # none is needed
         self.in_flight = added = deque[Part](maxlen=1)
-        small = [*filter(None, map(small_arguments, items))] if self._blocks else []
+        small = []
+        if self._blocks is not None:
+            small = dumps_items(items) or [*filter(None, map(small_arguments, items))]
         size = sum(map(len, small))
         if len(small) == len(items) <= self._block_size and size <= BLOCK_BYTES:
             with self._lock:
