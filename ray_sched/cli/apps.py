@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
+import logging
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +15,6 @@ import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option
 from ray_sched.config.sizes import bytes_in
-
-_VARIABLE = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=(.*)")
-_QUOTED = re.compile(r"""(?:'([^']*)'|"((?:[^"\\]|\\.)*)")\s*(?:#.*)?""")
 
 
 def _executors(context: object, option: object, text: str) -> tuple[int, int | None]:
@@ -33,33 +33,21 @@ def _size(context: object, option: object, text: str | None) -> int | None:
 
 
 def variables_in(file: Path) -> dict[str, str]:
-    """Return the variables in a file with lines NAME=VALUE. Errors show no line, because it may be secret."""
+    """Return the variables that python-dotenv reads in a file. Errors show no line: it may be secret."""
+    from dotenv import dotenv_values
+    from dotenv.parser import parse_stream
+
     try:
-        lines = [line.strip() for line in file.read_text("utf-8-sig").splitlines()]
+        text = file.read_text("utf-8-sig")
     except UnicodeDecodeError:
         raise click.UsageError(f"{file} is not text in UTF-8") from None
-    variables = {}
-    for number, line in enumerate(lines, 1):
-        if not line or line.startswith("#"):
-            continue
-        found = _VARIABLE.fullmatch(line)
-        value = None if found is None else _value(found[2])
-        if found is None or value is None:
-            raise click.UsageError(f"{file}, line {number}: write NAME=VALUE, and close quotes in their line")
-        variables[found[1]] = value
-    return variables
-
-
-def _value(text: str) -> str | None:
-    """Return a value without its quotes and its comment; None if a quote is not closed."""
-    if not text.lstrip().startswith(("'", '"')):
-        return re.sub(r"\s#.*", "", text).strip()
-    quoted = _QUOTED.fullmatch(text.lstrip())
-    if quoted is None:
-        return None
-    if quoted[1] is not None:
-        return quoted[1]
-    return re.sub(r'\\([n"\\])', lambda found: "\n" if found[1] == "n" else found[1], quoted[2])
+    for statement in parse_stream(io.StringIO(text)):
+        if statement.error:  # python-dotenv would go on without the variable
+            source, number = statement.original
+            number += source.removesuffix(source.lstrip()).count("\n")
+            raise click.UsageError(f"{file}, line {number}: write NAME=VALUE, and close each quote")
+    values = dotenv_values(stream=io.StringIO(text))
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
@@ -72,6 +60,30 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
             raise click.UsageError("--env: give NAME=VALUE, or the NAME of a variable that is set")
         variables[name] = value if has_value else os.environ[name]
     return variables
+
+
+def _list_files(modules: Sequence[str], env: dict[str, str], options: dict[str, Any]) -> None:
+    from ray_sched.code.project import project_of
+    from ray_sched.wire.apps_pb2 import ReleaseSettings
+
+    named = {name: options[name] for name in ("django", "setup", "around")}
+    settings = ReleaseSettings(modules=modules, env=env, **named)
+    project = project_of(settings, ".", options["include"], options["exclude"])
+    click.echo(os.fsencode("\n".join([*project.listing(), f"The release would have {project.summary()}."])))
+    project.check_size()
+
+
+@contextlib.contextmanager
+def _showing_progress() -> Iterator[None]:
+    """Print all that the client logs about a deployment, on the standard error."""
+    log, handler = logging.getLogger("ray_sched.client.uploads.deployments"), logging.StreamHandler()
+    log.setLevel(logging.INFO)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+        log.setLevel(logging.NOTSET)
 
 
 @click.command()
@@ -93,8 +105,21 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
     metavar="FILE",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File with lines NAME=VALUE. --env overrides them. Can be repeated.",
+    help="File with variables, as python-dotenv reads it. --env overrides them. Can be repeated.",
 )
+@click.option(
+    "--include",
+    metavar="PATTERN",
+    multiple=True,
+    help="Files that the release gets although git ignores them, as in .gitignore. Can be repeated.",
+)
+@click.option(
+    "--exclude",
+    metavar="PATTERN",
+    multiple=True,
+    help="Files that the release does not get. Can be repeated.",
+)
+@click.option("--dry-run", is_flag=True, help="Only list the files, and what is left out and why.")
 @click.option("--setup", metavar="MODULE:FUNCTION", help="Each executor calls it before the imports.")
 @click.option("--around", metavar="MODULE:FUNCTION", help="It returns a context manager for each attempt.")
 @click.option(
@@ -128,19 +153,24 @@ def deploy(
     modules: Sequence[str],
     env: Sequence[str],
     env_file: Sequence[Path],
+    dry_run: bool,
     host: str | None,
     keys: Path | None,
     **settings: Any,
 ) -> None:
     """Run the functions of these modules as an app, in processes of its own.
 
-    Run it in the project's folder. It returns when the new release serves. If that does not get ready, the
-    command shows why and exits with 1, and the earlier release still serves.
+    Run it in the project's folder. The release has that folder's files, less what git would ignore. The
+    command returns when the new release serves. If that does not get ready, the command shows why and exits
+    with 1, and the earlier release still serves.
     """
     if not modules and not settings["django"]:
         raise click.UsageError("name a MODULE, such as shop.tasks, or give --django SETTINGS")
     variables = _environment(env_file, env)
-    with connect_to(host, keys) as client:
+    if dry_run:
+        _list_files(modules, variables, settings)
+        return
+    with connect_to(host, keys) as client, _showing_progress():
         release = client.deploy(*modules, env=variables, **settings)
     click.echo(f"Release {release.number} of {release.app} serves:")
     click.echo("\n".join(f"  {name}" for name in sorted(release.functions)))
@@ -172,9 +202,9 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
 def rollback(app: str, to: int | None, host: str | None, keys: Path | None) -> None:
     """Go back to the files, variables and settings of an earlier release.
 
-    That makes a new release, as `deploy` does.
+    That makes a new release, as `deploy` does. It names the data files that it cannot bring back.
     """
-    with connect_to(host, keys) as client:
+    with connect_to(host, keys) as client, _showing_progress():
         release = client.rollback(app, to)
     click.echo(f"Release {release.number} of {app} serves. It is a copy of release {release.copy_of}.")
 

@@ -30,6 +30,7 @@ from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
+from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
 from ray_sched.wire.kinds import CPU, is_release
 
@@ -74,8 +75,10 @@ class ExecutorServer:
         self._on_stuck = on_stuck
         self._on_departed = on_departed
         self._owns_process = owns_process
-        key = table_key(config.kvs.host, config.group_name)
-        self._release = LoadedRelease(kind, key, on_release) if is_release(kind) else None
+        self._release: LoadedRelease | None = None
+        if is_release(kind):
+            key = table_key(config.kvs.host, config.group_name)
+            self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
@@ -183,3 +186,5 @@ class ExecutorServer:
             self._run_thread.is_abandoned = True
             self._parts.reports.end_all(DIED)
             self._parts.close()
+        if self._release is not None:
+            self._release.leave()

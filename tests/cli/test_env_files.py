@@ -16,9 +16,17 @@ def test_values_may_have_quotes_and_comments(tmp_path: Path) -> None:
     assert variables_in(tmp_path / "env") == {"A": "a=b#c", "B": "x #\\n", "C": '1\n"2"', "D": "", "E": ""}
 
 
-@pytest.mark.parametrize("line", ["secret", 'A="secret'])
+def test_values_may_have_several_lines_and_name_other_variables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OF_SHELL", "db")
+    (tmp_path / "env").write_text('KEY="one\ntwo"\nPORT=1\nNO_VALUE\nURL=${OF_SHELL}:${PORT}/${UNSET:-shop}')
+    assert variables_in(tmp_path / "env") == {"KEY": "one\ntwo", "PORT": "1", "URL": "db:1/shop"}
+
+
+@pytest.mark.parametrize("line", ["a secret", 'A="secret'])
 def test_an_error_names_the_line_without_showing_it(tmp_path: Path, line: str) -> None:
-    (tmp_path / "env").write_text(f"A=1\n{line}")
-    with pytest.raises(click.UsageError, match="line 2: write NAME=VALUE") as raised:
+    (tmp_path / "env").write_text(f"A=1\n\n{line}")
+    with pytest.raises(click.UsageError, match="line 3: write NAME=VALUE") as raised:
         variables_in(tmp_path / "env")
     assert "secret" not in str(raised.value).replace(str(tmp_path), "")

@@ -2,18 +2,190 @@
 
 from __future__ import annotations
 
-import io
-import zipfile
+import os
+import random
+import shutil
+import sqlite3
+import subprocess
+from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
-from ray_sched.code import project
+import pytest
+from click.testing import CliRunner
+
+from ray_sched.cli.apps import deploy
+from ray_sched.code import release_files
+from ray_sched.code.project import MAX_BYTES, Project, project_of
+from ray_sched.errors import BadMessageError
+from ray_sched.kvs.store_file import APPLICATION_ID
+from ray_sched.wire.apps_pb2 import ReleaseSettings
+
+needs_git = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 
 
-def test_a_release_has_the_modules_of_the_project_and_nothing_else(tmp_path: Path) -> None:
-    sent = ["blog/migrations/0001.py", "conf.py", "shop/__init__.py", "shop/mail.txt", "shop/tasks.py"]
-    left = [".env", "db.sqlite3", "media/a.png", "shop/.secret", "venv/pyvenv.cfg", "venv/a.py", "click/a.py"]
-    for name in sent + left:
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text("import json, yaml, ray_sched; raise SystemExit")
-    with zipfile.ZipFile(io.BytesIO(project.pack(tmp_path, ["shop.tasks"]))) as archive:
-        assert archive.namelist() == ["manifest.json", *sent]
+def write(folder: Path, names: Iterable[str], content: str = "") -> None:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(content)
+
+
+def scanned(folder: Path, env: dict[str, str] | None = None, **patterns: Any) -> Project:
+    return project_of(ReleaseSettings(modules=["shop.tasks"], env=env), folder, **patterns)
+
+
+def names(project: Project) -> set[str]:
+    return {*map(project.relative, project.files)}
+
+
+def reasons(project: Project) -> dict[str, str]:
+    return {project.relative(path): reason for path, reason in project.left_out.items()}
+
+
+def git(folder: Path, *arguments: str) -> str:
+    return subprocess.run(["git", *arguments], cwd=folder, capture_output=True, text=True, check=True).stdout
+
+
+def test_all_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
+    sent = {".env", "shop/tasks.py", "shop/locale/de.mo", "shop/local.py", "shop/fast.so"}
+    sent |= {"shop/generated/__init__.py", "shop/generated/messages.py"}
+    write(tmp_path, sent, "raise SystemExit")
+    write(tmp_path, ["key.pem", "backup/dump.sql", "shop/media/upload.py", "shop/generated/cache.bin"])
+    write(
+        tmp_path, ["env/pyvenv.cfg", "libs/six-1.dist-info/RECORD", "shop/__pycache__/a.pyc", "jobs.db-wal"]
+    )
+    write(tmp_path, [".gitignore"], "*.pem\n/backup\nmedia/\nlocal.py\n*.so\ngenerated\nlibs\n\n# a\n!\n")
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "dangling").symlink_to("nothing")
+    (tmp_path / "up").symlink_to("..")
+    with closing(sqlite3.connect(tmp_path / "jobs.db")) as store:
+        store.execute(f"PRAGMA application_id={APPLICATION_ID}")
+    write(tmp_path, ["jobs.db-wal"])
+    project = scanned(tmp_path)
+    assert names(project) == {".gitignore", *sent}
+    assert reasons(project) == {
+        "backup": ".gitignore has /backup",
+        "dangling": "a link to nothing",
+        "env": "installed packages",
+        "jobs.db": "the store of a group",
+        "jobs.db-wal": "the store of a group",
+        "key.pem": ".gitignore has *.pem",
+        "libs": "installed packages",
+        "pipe": "not a regular file",
+        "shop/__pycache__": "Python's cache",
+        "shop/generated/cache.bin": ".gitignore has generated",
+        "shop/media": ".gitignore has media/",
+        "up": "a link to a folder above the project",
+    }
+
+
+def test_options_change_the_choice(tmp_path: Path) -> None:
+    folder = tmp_path / "site"
+    write(
+        folder,
+        ["a.py", "local.py", "models/a.onnx", "models/a.log", "media/a.png", "docs/a.md", "../lib/b.py"],
+    )
+    write(folder, [".gitignore"], "models\nmedia\nlocal.py")
+    project = scanned(folder, include=["*.onnx", "../lib"], exclude=["./docs", "local.py", ".*"])
+    assert names(project) == {"a.py", "models/a.onnx", "../lib/b.py"}
+    assert reasons(project)["docs"] == "--exclude /docs"
+    assert reasons(project)["media"] == ".gitignore has media"
+
+
+@pytest.mark.parametrize(
+    ("patterns", "error"),
+    [
+        ({"include": ["*.onx"]}, "--include \\*.onx matches no file"),
+        ({"include": ["../missing"]}, "does not exist"),
+        ({"exclude": ["!"]}, "write a pattern as in .gitignore"),
+        ({"exclude": "docs"}, "a list of patterns"),
+    ],
+)
+def test_a_wrong_pattern_is_refused(tmp_path: Path, patterns: dict[str, Any], error: str) -> None:
+    with pytest.raises(BadMessageError, match=error):
+        scanned(tmp_path, **patterns)
+
+
+def test_links_and_imports_bring_files_from_other_folders(tmp_path: Path) -> None:
+    folder = tmp_path / "site"
+    write(tmp_path, ["common/a.py", "common/key.pem", "lib/deep.py", "lib/unused.py", "site/media/a.png"])
+    write(tmp_path, ["lib/fast/__init__.py", "lib/fast/core.so"])
+    write(tmp_path, ["lib/helper.py"], "import deep, fast, json, yaml")
+    write(folder, ["shop/tasks.py"], "def work(): import helper")
+    write(folder, [".gitignore"], "*.pem\n/media")
+    (folder / "shop/common").symlink_to("../../common")
+    (folder / "shop/media").symlink_to("../media")
+    (folder / "shop/itself").symlink_to(".")
+    project = scanned(folder, {"PYTHONPATH": "../lib"})
+    assert names(project) == {
+        ".gitignore",
+        "shop/tasks.py",
+        "../common/a.py",
+        "../lib/helper.py",
+        "../lib/deep.py",
+    }
+    assert len(project.links) == 3
+    assert "compiled" in reasons(project)["../lib/fast"]
+
+
+def test_a_dry_run_lists_the_files_and_refuses_too_many_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, ["shop.py", "models/large.bin"], "#")
+    os.truncate("models/large.bin", MAX_BYTES)
+    assert CliRunner().invoke(deploy, ["shop", "--dry-run", "--exclude=models"]).output.splitlines() == [
+        "       1 B  shop.py",
+        "  left out  models/ (--exclude models)",
+        "The release would have 1 file, 1 B.",
+    ]
+    refusal = CliRunner().invoke(deploy, ["shop", "--dry-run"]).exception
+    assert "may have 2.0 GB" in str(refusal) and "2.0 GB  models/large.bin" in str(refusal)
+
+
+@needs_git
+def test_the_rules_of_the_repository_count(tmp_path: Path) -> None:
+    write(tmp_path, ["site/a.log", "site/b.tmp", "site/data/tracked.log", "site/data/other", "build/a.txt"])
+    git(tmp_path, "init")
+    write(tmp_path, [".gitignore"], "*.log\ndata\nbuild")
+    write(tmp_path, [".git/info/exclude"], "*.tmp")
+    git(tmp_path, "add", "--force", "site/data/tracked.log")
+    assert names(scanned(tmp_path / "site")) == {"data/tracked.log"}
+    assert names(scanned(tmp_path / "build")) == {"a.txt"}
+
+
+@needs_git
+def test_random_patterns_leave_out_what_git_ignores(tmp_path: Path) -> None:
+    rng, parts = random.Random(1), ["a", "b", "c.x", "*", "*.x", "**", "?", "[ab]"]
+
+    def pattern() -> str:
+        body = "/".join(rng.choices(parts, k=rng.randint(1, 3)))
+        return rng.choice(["", "", "!"]) + rng.choice(["", "", "/"]) + body + rng.choice(["", "", "/"])
+
+    git(tmp_path, "init")
+    for number in range(150):
+        folders = ["/".join([str(number), *rng.choices("ab", k=rng.randint(0, 3))]) for _ in range(6)]
+        write(tmp_path, [f"{folder}/{name}" for folder in folders for name in ("c.x", "d")])
+        for folder in (str(number), folders[0]):
+            write(tmp_path, [f"{folder}/.gitignore"], "\n".join(pattern() for _ in range(4)))
+    assert names(scanned(tmp_path)) == {*git(tmp_path, "ls-files", "--others", "--exclude-standard").split()}
+
+
+def test_another_folder_with_the_same_path_is_not_the_project(tmp_path: Path) -> None:
+    folder = tmp_path / "app"
+    write(folder, ["shop.py", "mail.txt", "local.py", ".gitignore"], "local.py")
+    files = release_files.describe(scanned(folder))
+    write(folder, ["mail.txt"], "edited")
+    assert release_files.has_folder(files)
+    files.identity.host = "a container that mounts it"
+    assert release_files.has_folder(files)
+    files.identity.newest_changed_ns += 10**12  # as on a clone of the disk from before the deployment
+    assert not release_files.has_folder(files)
+
+    files = release_files.describe(scanned(folder))
+    shutil.copytree(folder.rename(tmp_path / "moved"), folder)
+    write(folder, ["local.py"], "its own")
+    assert release_files.has_folder(files)  # an equal checkout
+    write(folder, ["mail.txt"], "older")
+    assert not release_files.has_folder(files)

@@ -9,23 +9,24 @@ import os
 import shlex
 import time
 import uuid
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from pathlib import Path
-from typing import Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.transport.replies import response_in
-from ray_sched.code import project
-from ray_sched.config.sizes import bytes_in
+from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
-from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import BadMessageError, DeployError, NoResourcesError, NotRunningError, TimedOutError
 from ray_sched.wire import kinds, message_types, ports
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseSettings
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.codec import check_name, parse
+
+if TYPE_CHECKING:  # other programs do not need these modules
+    from ray_sched.code.project import Project
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +35,8 @@ OUTAGE_S: Final = 120.0
 """How long a deployment waits for a group that does not answer. Its actors may be restarting."""
 REPLY_S: Final = 5.0
 """After this time, a request that may be repeated is sent again."""
+MOST_CHANGES: Final = 20
+"""The most data files that a rollback names."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +92,8 @@ class Deployments(Jobs):
         max_calls: int | None = None,
         max_memory: int | str | None = None,
         folder: str | os.PathLike[str] = ".",
+        include: Sequence[str] = (),
+        exclude: Sequence[str] = (),
         timeout_s: float = 600.0,
     ) -> Release:
         """Make a new release of an [app](apps.md), and return it when it serves.
@@ -106,13 +111,17 @@ class Deployments(Jobs):
             kind: The [kind of executor](kinds.md) that says what each of them needs.
             max_calls: An executor is replaced after so many calls.
             max_memory: An executor is replaced when it uses more after a call: bytes, or a size like "2GB".
-            folder: The project's folder.
+            folder: The project's folder. The release has [its files](apps.md#what-a-release-contains).
+            include: Patterns of files that the release gets although git ignores them.
+            exclude: Patterns of files that the release does not get.
             timeout_s: Seconds that an executor has to get ready.
 
         Raises:
             DeployError: The release did not get ready. The earlier one still serves.
-            BadMessageError: A value is not allowed.
+            BadMessageError: A value is not allowed, or the project is too large.
         """
+        from ray_sched.code.project import project_of
+
         try:
             settings = ReleaseSettings(
                 modules=modules,
@@ -133,15 +142,12 @@ class Deployments(Jobs):
         named = [*modules, django] if django else modules
         name = named[0].partition(".")[0] if app is None else app
         releases.check_app(name)
-        self.peer.require(Feature.APPS)
-        hints = [settings.setup.partition(":")[0], settings.around.partition(":")[0], *settings.env.values()]
-        request = AppRequest(action=AppRequest.DEPLOY, name=name, id=uuid.uuid4().hex, settings=settings)
-        files = project.pack(Path(os.path.abspath(folder)), named, hints)
-        self._kvs.put_expiring(releases.UPLOADS + request.id, files, EXPIRES_S)
-        return self._release_of(request)
+        return self._deploy_project(name, settings, project_of(settings, folder, include, exclude))
 
     def rollback(self, app: str, to: int | None = None) -> Release:
         """Make a new release with the files and settings of an earlier one, and return it when it serves.
+
+        A warning in the log names the data files that have changed in the project's folder since then.
 
         Args:
             app: The app's name.
@@ -153,9 +159,11 @@ class Deployments(Jobs):
         """
         releases.check_app(app)
         number = _limit("the number of a release", to)
-        return self._release_of(
-            AppRequest(action=AppRequest.ROLLBACK, name=app, id=uuid.uuid4().hex, number=number)
-        )
+        request = AppRequest(action=AppRequest.ROLLBACK, name=app, id=uuid.uuid4().hex, number=number)
+        release = self._release_of(request)
+        with contextlib.suppress(TimedOutError, NoResourcesError, NotRunningError):  # the change is made
+            self._warn_of_data(release)
+        return release
 
     def remove(self, name: str) -> None:
         """Remove an app with its functions and releases, or a registered function. Running calls finish.
@@ -174,6 +182,44 @@ class Deployments(Jobs):
         """Return the releases that the group keeps, by app and number."""
         found = self._ask_for_apps(AppRequest(), self._timeout_s)
         return sorted(map(release_in, found), key=lambda release: (release.app, release.number))
+
+    def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:
+        """Upload the files of a project, make a release of them, and wait until that serves."""
+        from ray_sched.client.uploads.release_upload import ReleaseUpload
+
+        self.peer.require(Feature.APPS)
+        project.check_size()
+        log.info("The release has %s.", project.summary())
+        if project.left_out:
+            log.info("Paths that are left out: %d. --dry-run lists them.", len(project.left_out))
+        upload = ReleaseUpload(self._kvs, self._reply_patiently, partial(self._reply_to, timeout_s=REPLY_S))
+        with upload.of(project) as id:
+            log.info("Sent %s that the store did not have.", size_text(upload.sent_bytes))
+            return self._release_of(AppRequest(action=AppRequest.DEPLOY, name=app, id=id, settings=settings))
+
+    def _warn_of_data(self, release: Release) -> None:
+        """Log what a rollback to this release has not brought back."""
+        from ray_sched.code import release_files
+
+        kept = self._ask_patiently(AppRequest(name=release.app))
+        keys = {each.number: each.files for each in kept if each.state != releases.FAILED}
+        replaced = max((number for number in keys if number < release.number), default=0)
+        files, later = (self._files_at(keys.get(number, "")) for number in (release.number, replaced))
+        folder = release_files.absolute(files) if files.folder else "the project's folder"
+        intro = f"Executors that have {folder} read data files from there. A rollback does not restore"
+        if not files.folder or not release_files.has_folder(files):
+            log.warning("%s these. This machine cannot check whether they have changed.", intro)
+        elif changes := release_files.changed_data(files, later):
+            lines = [f"  {path} ({change})" for path, change in changes.items()]
+            if len(lines) > MOST_CHANGES:
+                lines[MOST_CHANGES:] = [f"  and {len(lines) - MOST_CHANGES:,} more"]
+            log.warning("%s these:\n%s", intro, "\n".join(lines))
+        log.info("Databases, installed packages and files outside of the release stay as they are.")
+
+    def _files_at(self, key: str) -> ReleaseFiles:
+        """Return the list of a release's files; an empty one if an earlier version has made the release."""
+        stored = self._kvs.get_bytes(key) if key.startswith(releases.LISTS) else None
+        return parse(ReleaseFiles, stored or b"")
 
     def _release_of(self, request: AppRequest) -> Release:
         """Send a request that makes a release, and wait until that serves."""
@@ -205,16 +251,22 @@ class Deployments(Jobs):
                     )  # fmt: skip
 
     def _ask_patiently(self, request: AppRequest) -> builtins.list[AppRelease]:
+        return [*self._reply_patiently(request).releases]
+
+    def _reply_patiently(self, request: AppRequest) -> AppReleases:
         deadline = time.monotonic() + OUTAGE_S
         while True:
             try:
-                return self._ask_for_apps(request, REPLY_S)
+                return self._reply_to(request, REPLY_S)
             except (TimedOutError, NoResourcesError, NotRunningError):
                 if time.monotonic() >= deadline or self._connection.is_closed:
                     raise
             time.sleep(POLL_S)
 
     def _ask_for_apps(self, request: AppRequest, timeout_s: float) -> builtins.list[AppRelease]:
+        return [*self._reply_to(request, timeout_s).releases]
+
+    def _reply_to(self, request: AppRequest, timeout_s: float) -> AppReleases:
         self.peer.require(Feature.APPS)
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
@@ -223,7 +275,7 @@ class Deployments(Jobs):
             raise BadMessageError("this group has an earlier version of ray_sched: upgrade it for apps")
         if reply[1]:
             response_in(reply, what)
-        return [*parse(AppReleases, reply[0]).releases]
+        return parse(AppReleases, reply[0])
 
 
 def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:

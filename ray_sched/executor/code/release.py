@@ -17,25 +17,33 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from operator import attrgetter
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from ray_sched.code import declarations, variables
 from ray_sched.code.around import with_around
 from ray_sched.code.declarations import Declared
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
+from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
 from ray_sched.errors import DeployError
 from ray_sched.executor.code.django_tasks import declare_tasks, set_up_django, task_modules
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
+from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
+from ray_sched.wire.codec import parse
+
+if TYPE_CHECKING:  # other executors do not need these modules
+    from ray_sched.executor.code.release_copy import ReleaseCopy
 
 SHORTEST_SECRET = 4
 """Shorter values of variables stay in errors, because they look like line numbers and parts of code."""
@@ -49,10 +57,13 @@ class LoadedRelease:
     Args:
         kind: The executor's kind.
         table_key: The store key of the group's releases.
+        copies: The folder for the files of the group's releases on this machine.
         on_change: Gets each new phase.
     """
 
-    def __init__(self, kind: str, table_key: str, on_change: Callable[[ReleaseLoad], None]) -> None:
+    def __init__(
+        self, kind: str, table_key: str, copies: Path, on_change: Callable[[ReleaseLoad], None]
+    ) -> None:
         self.kind = kind
         self.functions: dict[str, Callable[..., Any]] = {}
         """The release's functions by name, as executors call them."""
@@ -60,6 +71,8 @@ class LoadedRelease:
         self.may_load = threading.Event()
         """Set when the process is prepared for the user's code."""
         self._table_key = table_key
+        self._copies = copies
+        self._copy: ReleaseCopy | None = None
         self._on_change = on_change
         self._settings = ReleaseSettings()
         self._described: tuple[bytes, ...] = ()
@@ -67,7 +80,7 @@ class LoadedRelease:
 
     def load(
         self,
-        read: Callable[[str], bytes | None],
+        kvs: KvsClient,
         programs: LoadedPrograms,
         unlocked: AbstractContextManager[object],
     ) -> bool:
@@ -75,7 +88,7 @@ class LoadedRelease:
         with unlocked:
             self.may_load.wait()
         try:
-            self._enter(read, programs)
+            self._enter(kvs, programs, unlocked)
             with unlocked:
                 declared = self._import()
                 _set_up([each.function for each in declared.values()])
@@ -83,20 +96,44 @@ class LoadedRelease:
             self._check_memory()
             self._described = tuple(_described(name, each) for name, each in declared.items())
         except BaseException as error:  # it is the user's code
-            self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=explained(error, self._settings.env)))
+            text = explained(error, self._settings.env) + (self._copy.hint(error) if self._copy else "")
+            self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=text))
             return False
         self.functions = calls
         self._on_change(ReleaseLoad(ReleasePhase.READY, self._described))
         return True
 
-    def _enter(self, read: Callable[[str], bytes | None], programs: LoadedPrograms) -> None:
-        found = [each for each in ReleaseTable(read(self._table_key)).all if kind_of(each) == self.kind]
-        files = read(found[0].files) if found else None
-        if files is None:
+    def leave(self) -> None:
+        """Give up the release's files when the executor stops. They stay for one that replaces it."""
+        if self._copy is not None and not self.is_worn:
+            self._copy.leave()
+
+    def _enter(
+        self, kvs: KvsClient, programs: LoadedPrograms, unlocked: AbstractContextManager[object]
+    ) -> None:
+        from ray_sched.executor.code.release_copy import ReleaseCopy
+
+        table = ReleaseTable(kvs.get_bytes(self._table_key))
+        release = next((each for each in table.all if kind_of(each) == self.kind), None)
+        stored = None if release is None else kvs.get_bytes(release.files)
+        if release is None or stored is None:
             raise DeployError("the key-value store does not have the release: deploy it again")
-        self._settings = found[0].settings
-        programs.enter(programs.of(cb.Value(sources=files), self.kind), {})
+        self._settings = release.settings
         variables.set_on_executor = None
+        if release.files.startswith(releases.ARCHIVES):  # an earlier version has packed it like a program
+            programs.enter(programs.of(cb.Value(sources=stored), self.kind), {})
+            self._set_variables()
+            return
+        fetch = functools.partial(_fetch, kvs, releases.pieces_prefix(self._table_key))
+        self._copy = ReleaseCopy(parse(ReleaseFiles, stored), self._copies, release.request, fetch)
+        running = table.in_state(releases.STARTING, releases.SERVING, releases.DRAINING)
+        with unlocked:
+            self._copy.remove_others({each.request for each in running})
+            self._copy.make()
+        self._set_variables()
+        self._copy.enter()
+
+    def _set_variables(self) -> None:
         os.environ.update(self._settings.env)
         if self._settings.django:
             os.environ["DJANGO_SETTINGS_MODULE"] = self._settings.django
@@ -165,6 +202,11 @@ class LoadedRelease:
         if 0 < most_calls <= self._calls or (most_bytes and _resident_bytes() > most_bytes):
             self.is_worn = True
             self._on_change(ReleaseLoad(ReleasePhase.WORN, self._described))
+
+
+def _fetch(kvs: KvsClient, prefix: str, hashes: Sequence[bytes]) -> dict[bytes, bytes]:
+    keys = {prefix + hash.hex(): hash for hash in hashes}
+    return {keys[key]: found.value for key, found in kvs.get_many(keys).items() if isinstance(found, LWW)}
 
 
 def _named(path: str) -> Any:

@@ -148,9 +148,7 @@ class RunThread:
         setup = self.running.begin_setup(release.kind)
         caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
         try:
-            is_ready = nesting.run(
-                caller, partial(release.load, parts.kvs.get_bytes, parts.programs, parts.unlocked)
-            )
+            is_ready = nesting.run(caller, partial(release.load, parts.kvs, parts.programs, parts.unlocked))
         finally:
             self.running.end(setup)
         if is_ready:

@@ -57,11 +57,11 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
     def loaded(source: str, **settings: Any) -> tuple[dict[str, Any], ReleaseLoad]:
         (tmp_path / "released.py").write_text(source)
         phases: list[ReleaseLoad] = []
-        release = LoadedRelease("app@1", "", phases.append)
+        release = LoadedRelease("app@1", "", tmp_path, phases.append)
         release._settings = ReleaseSettings(modules=["released"], **settings)
         release.may_load.set()
         with mock.patch.object(release, "_enter"):
-            release.load(lambda key: None, mock.Mock(), contextlib.nullcontext())
+            release.load(mock.Mock(), mock.Mock(), contextlib.nullcontext())
         return release.functions, phases[-1]
 
     yield loaded
