@@ -46,16 +46,19 @@ def _array(given: Any, item_type: Any) -> Any:
         _check_padding(int(lengths.sum()) + len(lengths), int(lengths.max()) * len(lengths), "texts")
     elif not kinds <= _NUMBERS:
         raise ValueError("Input should have only numbers or only texts, in rows of equal length")
+    del objects  # it is as large as the array
     if item_type is None and types.NoneType in kinds:
         item_type = np.float64
+    if item_type is not None and kinds == {str} and np.dtype(item_type).kind in "biufc":
+        raise ValueError("Input should have numbers")
     try:
         with np.errstate(all="raise", under="ignore"):
             array = np.array(given, dtype=item_type)
     except (ValueError, TypeError, ArithmeticError):
         array = None
-    # NumPy cuts off fractions, and keeps huge integers as objects.
-    if array is not None and array.dtype.kind in "biu" and not (array == objects).all():
-        array = None
+    # NumPy cuts off fractions, may wrap large integers around, and keeps huge ones as objects.
+    if array is not None and item_type is not None and array.dtype.kind in "biu":
+        array = array if (array == np.array(given)).all() else None
     if array is None or (array.dtype.kind == "O" and item_type is None):
         raise ValueError(f"Input should have items that fit {np.dtype(item_type or np.int64)}")
     return array
