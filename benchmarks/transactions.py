@@ -1,0 +1,157 @@
+"""Django's tasks in transactions, next to procrastinate on the same PostgreSQL, in turns.
+
+    pip install 'procrastinate[django]'    # and PostgreSQL, from Debian or conda-forge
+    python -m benchmarks.transactions [--rounds N]
+
+Both have three worker processes, and PostgreSQL syncs each commit. A task makes no query. It only tells the
+program when it has started. Our backend is measured with its outbox and without it. Only the outbox gives the
+guarantee of procrastinate, so the limit applies to it.
+
+The exit code is 1 if a limit is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import ray_sched
+from tests.postgres import running_postgres
+
+WORKERS: Final = 3
+LIMIT: Final = 0.5
+SIDES: Final = "outbox", "no outbox", "procrastinate"
+ROWS: Final = {
+    "latency": "from the commit to the start, ms",
+    "together": "3,000 tasks in one transaction, ms",
+    "apart": "3,000 tasks in 3,000 transactions, ms",
+}
+
+SETTINGS: Final = """
+import os
+SIDE, SECRET_KEY, DATABASES = os.environ["SIDE"], "key", {"default": DATABASE}
+INSTALLED_APPS = ["django_tasks", "work"] + ["ray_sched.django"] * (SIDE == "outbox")
+INSTALLED_APPS += ["procrastinate.contrib.django"] * (SIDE == "procrastinate")
+TASKS = {"default": {"BACKEND": "ray_sched.django.Backend"}}
+"""
+TASKS: Final = """
+import time
+from django.conf import settings
+
+def start(pipe):
+    with open(pipe, "w") as file:
+        file.write(f"{time.monotonic()}\\n")
+
+if settings.SIDE == "procrastinate":
+    from procrastinate.contrib.django import app
+    enqueue = app.task(start).defer
+else:
+    from django_tasks import task
+    start = task(start)
+    enqueue = start.enqueue
+"""
+PROGRAM: Final = """
+import os, queue, statistics, sys, threading, time, django
+django.setup()
+from django.db import connection, transaction
+from work.tasks import enqueue
+
+pipe, starts = os.path.abspath(f"pipe-{os.getpid()}"), queue.SimpleQueue()
+os.mkfifo(pipe)
+lines = open(os.open(pipe, os.O_RDWR))
+threading.Thread(target=lambda: [starts.put(float(line)) for line in lines], daemon=True).start()
+connection.cursor().execute("CREATE TABLE IF NOT EXISTS orders (number integer)")
+
+def commit(tasks):
+    with transaction.atomic():
+        connection.cursor().execute("INSERT INTO orders VALUES (1)")
+        for _ in range(tasks):
+            enqueue(pipe=pipe)
+        return time.monotonic()
+
+def latency():
+    times = []
+    for _ in range(100):
+        began = commit(1)
+        times.append(starts.get(timeout=120) - began)
+        time.sleep(0.02)  # the workers are idle again
+    return statistics.median(times)
+
+def all_started(transactions, tasks):
+    began = time.monotonic()
+    for _ in range(transactions):
+        commit(tasks)
+    return max(starts.get(timeout=120) for _ in range(transactions * tasks)) - began
+
+rows = {"latency": latency, "apart": lambda: all_started(3000, 1), "together": lambda: all_started(1, 3000)}
+for line in sys.stdin:
+    print(rows[line.strip()]() * 1e3, flush=True)
+"""
+
+
+@contextlib.contextmanager
+def _running(folder: Path, side: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    env, pipe = {**os.environ, "SIDE": side, "DJANGO_SETTINGS_MODULE": "settings"}, subprocess.PIPE
+    command = sys.executable, *arguments
+    with subprocess.Popen(command, cwd=folder, env=env, stdin=pipe, stdout=pipe, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def _measure(program: subprocess.Popen[str], row: str) -> float:
+    assert program.stdin is not None and program.stdout is not None
+    print(row, file=program.stdin, flush=True)
+    return float(program.stdout.readline())
+
+
+def _programs(stack: contextlib.ExitStack) -> list[subprocess.Popen[str]]:
+    """Start the database and all workers, and return a program for each side."""
+    database = stack.enter_context(running_postgres(syncs=True))
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    (folder / "work").mkdir()
+    files = {"settings.py": f"DATABASE = {database!r}{SETTINGS}", "work/tasks.py": TASKS, "main.py": PROGRAM}
+    for name, text in {**files, "work/__init__.py": ""}.items():
+        (folder / name).write_text(text)
+    for side in "outbox", "procrastinate":
+        with _running(folder, side, "-m", "django", "migrate", "-v0") as migration:
+            assert migration.wait() == 0
+    for _ in range(WORKERS):
+        stack.enter_context(_running(folder, "procrastinate", "-m", "django", "procrastinate", "worker"))
+    settings = {"kvs.path": str(folder / "jobs.db"), "executor.max_count": WORKERS + 1}
+    client = stack.enter_context(ray_sched.start(settings, executors=1))
+    client.deploy(django="settings", env={"SIDE": "outbox"}, executors=(WORKERS, WORKERS), folder=folder)
+    os.environ["RAY_SCHED_HOST"] = client._host
+    return [stack.enter_context(_running(folder, side, "main.py")) for side in SIDES]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=3)
+    given, is_missed = parser.parse_args(), False
+    with contextlib.ExitStack() as stack:
+        programs = _programs(stack)
+        for program in programs:
+            _measure(program, "latency")
+        print(f"{'':40}{''.join(f'{side:>15}' for side in SIDES)}  ratios")
+        for row, name in ROWS.items():
+            rounds = [[_measure(program, row) for program in programs] for _ in range(given.rounds)]
+            medians = "".join(f"{statistics.median(each):15,.2f}" for each in zip(*rounds, strict=True))
+            ratio, without = (statistics.median(each[side] / each[-1] for each in rounds) for side in (0, 1))
+            is_missed |= ratio > LIMIT
+            verdict = "reached" if ratio <= LIMIT else "MISSED"
+            print(f"{name:40}{medians}  {ratio:.2f}, {without:.2f}  {LIMIT} {verdict}", flush=True)
+    return int(is_missed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
