@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+import signal
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -73,6 +76,11 @@ def travel():
     translation.activate("de")
     timezone.activate("Asia/Tokyo")
     return found
+
+@task
+def book(number):
+    with open("booked", "a") as file:
+        print(number, file=file)
 
 @task(backend="immediate")
 def elsewhere():
@@ -240,6 +248,28 @@ assert (scheduled.args, scheduled.task.priority, scheduled.attempts) == ([-8], 4
 with pytest.raises(ray_sched.BadMessageError, match="has the backend 'immediate'"):
     client.schedule("often", elsewhere, "@daily")
 """
+WEB_WORKER = """
+from django.db.models import Max
+for number in range((Payment.objects.aggregate(last=Max("number"))["last"] or 0) + 1, 1001):
+    with transaction.atomic():
+        Payment.objects.create(number=number, task=book.enqueue(number).id)
+        print(number, flush=True)
+        transaction.set_rollback(number % 10 == 0)
+"""
+AUDIT = """
+from ray_sched.django.models import OutboxRow
+client, payments = ray_sched.connect(), dict(Payment.objects.values_list("task", "number"))
+assert sorted(payments.values()) == [number for number in range(1, 1001) if number % 10]
+until(lambda: not OutboxRow.objects.exists())
+until(lambda: not any(client.jobs(function=book, state=state) for state in ("waiting", "running")))
+jobs = [*client.iter_jobs(function=book)]
+assert sorted(job.id for job in jobs) == sorted(payments)
+booked = [*map(int, pathlib.Path("booked").read_text().split())]
+interrupted = [job for job in jobs if job.state != "done"]  # the task has no retries
+assert len(interrupted) < 100 and all("ended" in job.error for job in interrupted), interrupted
+assert len(booked) == len({*booked})
+assert {payments[job.id] for job in jobs if job.state == "done"} <= {*booked} <= {*payments.values()}
+"""
 
 
 def write_bank(project: Project, database: dict[str, object]) -> None:
@@ -281,3 +311,34 @@ def test_a_commit_does_not_wait_for_a_group_that_is_silent(bank: Project) -> Non
 
 def test_attempts_are_apart_and_their_last_failure_is_mailed(bank: Project) -> None:
     run(bank, ATTEMPTS)
+
+
+@pytest.mark.timeout(900)  # several programs and a group start, perhaps on a busy machine
+def test_each_committed_row_has_one_job_whichever_process_is_killed(
+    bank: Project, group: RunningGroup
+) -> None:
+    run(bank, "Payment.objects.all().delete()")
+    bank.write({"worker.py": START + WEB_WORKER})
+    seed = random.randrange(2**32)
+    print("seed:", seed)
+    rng = random.Random(seed)
+    victims = ["worker"] * 3 + ["Ingress"]
+    rng.shuffle(victims)
+    kills = [*zip(sorted(rng.sample(range(1, 900), 5)), [*victims, "group"], strict=True)]
+    is_done = False
+    while not is_done:
+        with bank.start("-B", "worker.py", DJANGO_SETTINGS_MODULE="settings") as worker:
+            for line in worker.stdout:
+                if kills and int(line) >= kills[0][0]:
+                    time.sleep(rng.uniform(0, 0.02))  # to some step of this transaction or a later one
+                    if (victim := kills.pop(0)[1]) == "worker":
+                        worker.kill()
+                    elif victim == "Ingress":
+                        group.kill(victim)
+                    else:
+                        group.kill_all()
+                        group.up()
+            assert worker.wait() in (0, -signal.SIGKILL), worker.stderr.read()
+            is_done = worker.returncode == 0
+    assert not kills
+    run(bank, AUDIT)
