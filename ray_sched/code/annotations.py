@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code.served import Served
+from ray_sched.serialization.lazy_annotations import read_signature
 
 EMPTY: Final = inspect.Parameter.empty
 UNIONS: Final = (typing.Union, types.UnionType)
@@ -62,8 +63,8 @@ def callers_signature(
     """
     written = _written(function)
     try:
-        signature = inspect.signature(written.function)
-    except Exception:  # from Python 3.14 on, that evaluates annotations
+        signature = read_signature(written.function)
+    except Exception:  # some callables have none
         return None
     variables = {**_variables_of(written.function), **names}
 
@@ -177,7 +178,7 @@ def names_in(function: Any) -> dict[str, Any]:
     """
     written, found, seen = _written(function).function, dict[str, Any](), dict[int | str, Any]()
     try:
-        signature = inspect.signature(written)
+        signature = read_signature(written)
     except Exception:
         return found
     variables = _variables_of(written)

@@ -1,0 +1,31 @@
+"""From Python 3.14 on, annotations without quotes may name what only type checkers import."""
+
+import json
+import pickle
+import sys
+
+import pytest
+
+from ray_sched import pickling
+from ray_sched.client.functions import plain
+from ray_sched.code.around import with_around
+from ray_sched.code.signatures import signature_of
+
+SOURCE = """
+import contextlib
+
+def helper(x: Unknown, factor: Unknown = 2): return x * factor
+def double(x: Unknown, *, plus: int = 0) -> Unknown: return helper(x) + plus
+def around(unused: Unknown = 0): return contextlib.nullcontext()
+"""
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="such annotations are errors there")
+def test_such_a_function_has_a_pickle_and_a_signature() -> None:
+    script = {"__name__": "__main__"}
+    exec(SOURCE, script)
+    function = plain(with_around(script["double"], script["around"]))
+    assert pickle.loads(pickling.dumps(function, 5))(None, 3, plus=1) == 7
+    assert json.loads(signature_of(function))["text"] == "(x: 'Unknown', *, plus: int = 0) -> 'Unknown'"
+    with pytest.raises(NameError):  # the program's own function is unchanged
+        _ = script["double"].__annotations__
