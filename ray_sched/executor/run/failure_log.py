@@ -1,4 +1,4 @@
-"""Gives the last failure of a job to the log handlers of the user's code, such as Sentry's.
+"""Gives the last failure of a job to the log handlers of the user's code, and to Sentry if that code uses it.
 
 The record has the exception, and so the user's data. It does not go to the group's log: the Ingress writes a
 line without that data there.
@@ -41,8 +41,6 @@ class FailureLog:
         self._has_logged = False
 
     def add(self, request: RunRequest, error: BaseException, *, may_block: bool) -> None:
-        if error is request.logged_error:
-            return
         self._has_logged, context = True, contextvars.copy_context()
         if may_block:
             with self._unlocked:
@@ -69,10 +67,15 @@ def _log(request: RunRequest, error: BaseException) -> None:
     nesting.work_for_no_function()  # what handlers print or call does not belong to a job
     id = request.id.partition("/")[0] if request.header.is_step else request.id
     facts = {"job_id": id, "job_function": title(request.function), "job_attempts": request.attempt}
-    with contextlib.suppress(BaseException):  # handlers are the user's code
-        logger_of_jobs().error(
-            "Job %s of %s has failed", id, facts["job_function"], exc_info=error, extra=facts
-        )
+    if error is not request.logged_error:
+        with contextlib.suppress(BaseException):  # handlers are the user's code
+            logger_of_jobs().error(
+                "Job %s of %s has failed", id, facts["job_function"], exc_info=error, extra=facts
+            )
+    # Version 3 of Sentry's SDK makes no events of records by default. It ignores a repeated exception.
+    if (sentry := sys.modules.get("sentry_sdk")) is not None:
+        with contextlib.suppress(Exception):
+            sentry.capture_exception(error, tags=facts)
 
 
 def _flush_sentry() -> None:

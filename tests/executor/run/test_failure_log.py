@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import sys
 import threading
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from ray_sched.client.functions import plain
+from ray_sched.core.executing.requests import RunRequest, run_header
 from ray_sched.errors import TimeLimitError
+from ray_sched.executor.run.failure_log import FailureLog
 from ray_sched.observe.logs import logger_of_jobs
 from ray_sched.wire import calls_pb2 as pb
 from tests.executor.bench import Bench
@@ -77,3 +82,15 @@ def test_a_time_limit_is_logged_with_its_place_before_the_process_ends(
     [record] = at_end
     assert record.exc_info[0] is TimeLimitError
     assert "eventually" in [frame.name for frame in traceback.extract_tb(record.exc_info[2])]
+
+
+def test_sentry_gets_an_exception_even_if_a_framework_has_logged_it(
+    records: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "sentry_sdk", sentry := Mock())
+    request = RunRequest("id", run_header(b"", ("f",)), b"")
+    request.logged_error = error = KeyError()
+    FailureLog(contextlib.nullcontext()).add(request, error, may_block=True)
+    tags = {"job_id": "id", "job_function": "f", "job_attempts": 1}
+    sentry.capture_exception.assert_called_once_with(error, tags=tags)
+    assert not records
