@@ -120,7 +120,7 @@ class ReleaseCopy:
             for first in batch:
                 if not first.is_hash_of(fetched.get(first.hash, b"")):
                     raise DeployError(
-                        f"the key-value store has lost {first.path}: remove the app, and deploy it again"
+                        f"the key-value store has lost {first.path!r}: remove the app, and deploy it again"
                     )
                 for piece in missing[first.hash]:
                     self._write_piece(piece, fetched[first.hash])
@@ -172,7 +172,7 @@ class ReleaseCopy:
         """Return a further line for an error, if the release lacks a module that the project's folder has."""
         name = error.name if isinstance(error, ModuleNotFoundError) else None
         file = self._finder.left_out(name) if self._finder and name else None
-        return f"\nThe release does not contain {file}: deploy with --dry-run to see why." if file else ""
+        return f"\nThe release does not contain {file!r}: deploy with --dry-run to see why." if file else ""
 
     def _settings_of_finder(self) -> dict[str, Any]:
         files = self._files

@@ -104,7 +104,7 @@ def test_other_folders_environments_scripts_and_a_removed_copy(tmp_path: Path) -
     *versions, hint = release.run(UNUSUAL)
     script = f"__main__ None {folder}/tools/run.py {folder}/tools tools/run.py a\n"
     assert versions == [1, 1, 2, 1, 1, script, 1]
-    assert f"The release does not contain {folder}/ignored" in hint
+    assert f"The release does not contain '{folder}/ignored'" in hint
 
 
 def test_copies_fetch_only_new_pieces_and_go_with_their_last_executor(tmp_path: Path) -> None:
