@@ -171,7 +171,7 @@ def kill_one(client: ray_sched.Client, url: str, folder: Path) -> bool:
         return [int(file.name) for file in folder.iterdir()]
 
     for name in "batches", "single":
-        client.function(abs, name=name)  # this ends their pins
+        client.function(abs, name=name)  # this ends their releases
     client.function(example.embed, name="killed", batch_size=BATCH_SIZE, setup=load, replicas=2)
     wait_until(lambda: len(loaded()) == 2)
     threading.Timer(1.0, os.kill, (loaded()[0], signal.SIGKILL)).start()

@@ -188,7 +188,7 @@ class Session:
                 message = cb.Function(
                     name=name, body=stored_at(key), signature=message.signature, kind=message.kind,
                     batch_size=message.batch_size, batch_wait_s=message.batch_wait_s,
-                    replicas=message.replicas,
+                    replicas=message.replicas, owner=message.owner,
                 )  # fmt: skip
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+import time
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from ray_sched.cluster import ray_nodes
@@ -11,8 +12,13 @@ from ray_sched.cluster.messages import WantedRelease
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.placement.scaling import Scaling
-from ray_sched.wire.kinds import CPU, GPU
+from ray_sched.wire.kinds import CPU, GPU, is_nameless
 
+MAX_CRASHES: Final = 2
+"""If so many executors in a row end while they load a nameless release, its waiting calls fail."""
+CRASH_PAUSE_S: Final = 5.0
+"""How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
+LONGEST_PAUSE_S: Final = 30.0
 FIRST_RETRY_S: Final = 0.2
 """The first pause before a retry. It doubles with each try.
 
@@ -37,6 +43,33 @@ class KindState:
     """When the next executor may start."""
     pause_s: float = FIRST_RETRY_S
     release: WantedRelease | None = None
+    crashes: int = 0
+    """How many executors in a row have ended, or have run out of time, while they loaded the release."""
+    called_at: float = field(default_factory=time.monotonic)
+    """When calls last needed an executor."""
+
+    def on_ready(self) -> None:
+        self.pause_s, self.error, self.crashes = FIRST_RETRY_S, "", 0
+
+    def on_failed(self, error: str, now: float, *, is_broken: bool = False) -> None:
+        """Note that an executor could not start, and delay the next one."""
+        self.error, self.is_broken = error, is_broken
+        self.start_at = now + (LONGEST_PAUSE_S if is_broken else self.pause_s)
+        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S)
+
+    def on_crashed(self, now: float) -> None:
+        """Note that the failed executor of a nameless release has no error to show to its callers."""
+        self.crashes += 1
+        if self.crashes >= MAX_CRASHES:
+            self.is_broken, self.start_at = True, now + CRASH_PAUSE_S
+            self.error = (
+                f"its setup has ended {MAX_CRASHES} or more executors in a row: it crashes, needs more "
+                "memory, or takes longer than executor.load_timeout_s"
+            )
+
+    def bounds_while_loading(self) -> tuple[int, float]:
+        """Return `least` and `most` for a nameless release that has no ready executor."""
+        return 0 if self.crashes >= MAX_CRASHES else self.least, max(1, self.least)
 
 
 def state_of_kind(config: Config, name: str) -> KindState:
@@ -59,12 +92,15 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
     most: float = settings.max_count or math.inf
     if wanted.most is not None:
         most = wanted.most
-    elif not config.ray_address:
+    elif not config.ray_address and not is_nameless(name):
         most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
     if before is not None:
         return replace(before, least=wanted.least, most=most, release=wanted)
-    to_add = ray_nodes.to_add(settings, not config.ray_address)
-    if 0 < config.executor.max_count <= config.executors_on_host:
+    if is_nameless(name):  # it needs only partners
+        to_add = ""
+    elif 0 < config.executor.max_count <= config.executors_on_host:
         to_add = "raise executor.max_count, because an app needs executors of its own"
+    else:
+        to_add = ray_nodes.to_add(settings, not config.ray_address)
     scaling = Scaling(name, config.executor.idle_timeout_s)
     return KindState(settings, scaling, wanted.least, most, to_add, release=wanted)

@@ -6,8 +6,8 @@ autoscaler adds a node. A thread of the Policy starts and ends as many as `core.
 The thread always has a call waiting in each executor, which fails within milliseconds if the executor's
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
-Each release of an app is a further kind, for as long as the Scheduler wants it. After that, its executors
-leave when they have finished their calls.
+Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
+they have finished their calls. Those of a nameless release have partners (`core/placement/partners.py`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
 from functools import cache
+from itertools import filterfalse
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -36,12 +36,14 @@ from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executor_kinds import FIRST_RETRY_S, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
+from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleasePhase
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.partners import needed_with_releases
 from ray_sched.core.placement.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
-from ray_sched.wire.kinds import CPU, is_release
+from ray_sched.wire.kinds import CPU, is_nameless, is_release, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -56,6 +58,8 @@ SLOW_S: Final = 10.0
 """An executor that has not started after this time counts as having no room."""
 SCALE_S: Final = 1.0
 """Longest time between two decisions."""
+FAILED_S: Final = 60.0
+"""After this time, an executor whose `setup` has raised an error is replaced."""
 
 OPTIONS: Final[Mapping[str, Any]] = {
     "namespace": names.NAMESPACE,
@@ -98,31 +102,6 @@ class Demand(NamedTuple):
     """Executors that must not leave, because their pins would be lost."""
     known: Mapping[Address, str] = MappingProxyType({})
     """All executors that report here, and their kinds."""
-    further: frozenset[str] = frozenset()
-    """The kinds that need one more executor, because all their known executors refuse some work."""
-
-
-@dataclass
-class _Watched:
-    handle: Any
-    is_placed: bool
-    """Whether this group has started the executor, on a node that Ray has chosen."""
-    kind: str
-    since: float
-    """When the executor, or its next process, began to start."""
-    info: ExecutorInfo | None = None
-    """The executor's last answer; None while it has no process."""
-    address: Address | None = None
-    """The address in the last answer of any of the executor's processes."""
-    is_leaving: bool = False
-    pause_s: float = FIRST_RETRY_S / 2
-    """Time before the last retry."""
-    asked_at: float = -math.inf
-    """When the Ingress was last asked whether the executor may leave."""
-
-    @property
-    def phase(self) -> ReleasePhase | None:
-        return self.info.release.phase if self.info and self.info.release else None
 
 
 class Executors:
@@ -147,8 +126,6 @@ class Executors:
         self._retire = retire
         self._on_started, self._on_died, self._on_supply = on_started, on_died, on_supply
         self._demand = Demand()
-        self.full: frozenset[str] = frozenset()
-        """The kinds of `Demand.further` that have no room for another executor."""
         self._kinds = {name: state_of_kind(config, name) for name in config.kinds}
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
         """How many executors of all kinds Ray may place."""
@@ -156,8 +133,7 @@ class Executors:
         self._releases: Mapping[str, WantedRelease] | None = None
         """The releases that need executors; None until the Scheduler has named them."""
         self._release_supply: Mapping[str, ReleaseSupply] | None = None
-        self._watched: dict[str, _Watched] = {}
-        """All executors of the Ray cluster, by the names of their actors."""
+        self._watched = WatchedExecutors()
         self._withdrawn: set[str] = set()
         """The names of actors that were killed and that Ray may still list."""
         self._number = random.SystemRandom().randrange(FIRST_PLACED, MAX_THREADS)
@@ -232,7 +208,7 @@ class Executors:
                 is_placed = group == self._config.group_name and names.is_placed(role)
                 is_hosted = group == self._config.group_name and not is_placed
                 kind = self._config.kind_on_host(names.executor_number(role)) if is_hosted else CPU
-                self._watch(name, _Watched(names.find(group, role), is_placed, kind, now))
+                self._watch(name, Watched(names.find(group, role), is_placed, kind, now))
         draining = ray_internals.draining_nodes()
         own = names.actor_name(self._config.group_name, "")
         for name, watched in self._watched.items():
@@ -249,8 +225,14 @@ class Executors:
     def _scale(self, now: float) -> None:
         if (releases := self._releases) is not None:
             self._follow(releases, now)
-        self.full = frozenset(kind for kind in self._demand.further if self._is_full(kind, now))
-        new = {kind: self._scale_kind(kind, now) for kind in self._kinds}
+        new: Supply = {}
+        # Nameless releases come first, because they need executors of the other kinds as partners.
+        for group in (filter(is_nameless, self._kinds), filterfalse(is_nameless, self._kinds)):
+            placed = self._placed()
+            new |= {kind: self._scale_kind(kind, placed, new, now) for kind in group}
+        new = {
+            kind: each for kind, each in new.items() if each.wanted or each.there or self._is_lasting(kind)
+        }
         if releases is not None:
             running = {
                 each.kind for each in self._watched.values() if each.is_placed and is_release(each.kind)
@@ -262,18 +244,30 @@ class Executors:
             self._supply = new
             self._on_supply(new)
 
-    def _scale_kind(self, kind: str, now: float) -> SupplyOfKind:
+    def _is_lasting(self, kind: str) -> bool:
+        """Return whether the supply of a kind is reported while nobody wants its executors."""
+        return not is_nameless(kind) or self._kinds[kind].is_broken
+
+    def _scale_kind(
+        self, kind: str, placed: Mapping[str, Placed], scaled: Supply, now: float
+    ) -> SupplyOfKind:
         demand, state = self._demand, self._kinds[kind]
-        placed = {name: self._described(each) for name, each in self._watched.items() if each.is_placed}
         others, returning = self._of_others(kind), self._returning(kind, now)
-        needed = max(demand.calls.get(kind, 0), demand.pins.get(kind, 0))
-        most = min(state.most, self._most - sum(executor.kind != kind for executor in placed.values()))
-        least = self._with_further(kind) if kind in demand.further else 0
+        releases = {each: scaled[each].wanted for each in scaled if without_nameless(each) == kind}
+        calls = demand.calls.get(kind, 0)
+        state.called_at = now if calls else state.called_at
+        needed = max(needed_with_releases(calls, releases, demand.calls), demand.pins.get(kind, 0))
+        least, most = state.least, state.most
+        if not is_nameless(kind):
+            most = min(most, self._most - sum(e.reserves and e.kind != kind for e in self._watched.values()))
+        elif not self._watched.ready(kind):
+            least, most = state.bounds_while_loading()
+            needed = int(min(needed, most))
         change = state.scaling.change(
-            needed - others - returning, placed, now, least=max(least, state.least), most=max(least, most),
-            makes_room=self._has_to_make_room(kind, now),
+            needed - others - returning, placed, now, least=least, most=most,
+            makes_room=not is_nameless(kind) and self._has_to_make_room(kind, now),
         )  # fmt: skip
-        self._carry_out(kind, change, now, has_least=bool(least))
+        self._carry_out(kind, change, now)
         present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
         return SupplyOfKind(
@@ -298,24 +292,26 @@ class Executors:
         return any(
             other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
             for other, supply in (self._supply or {}).items()
-            if other in self._kinds
+            if other in self._kinds and not is_nameless(other)
         )
 
-    def _carry_out(self, kind: str, change: Change, now: float, *, has_least: bool) -> None:
+    def _carry_out(self, kind: str, change: Change, now: float) -> None:
         state = self._kinds[kind]
         for name in change.withdraw:
             log.info("actor=%s found no room, and is not needed any more", name)
             self._kill(name)
         for name in change.leave:
             self._leave(self._watched[name])
-        if now >= state.start_at and (self._config.ray_address or not state.to_add or has_least):
+        if now >= state.start_at and (self._config.ray_address or not state.to_add):
             state.is_broken = False
             for _ in range(change.start):
                 self._start(kind, now)
 
-    def _to_add(self, kind: str, present: list[_Watched], wanted: int, most: float) -> str:
+    def _to_add(self, kind: str, present: list[Watched], wanted: int, most: float) -> str:
         """Return what a user has to do for a further executor; "" if one starts by itself."""
         state = self._kinds[kind]
+        if is_nameless(kind):
+            return state.error if state.is_broken else self._to_add_for_partner(kind)
         if state.is_broken:
             return f"correct executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
         if state.release is not None:  # its calls wait while its executors are replaced
@@ -326,34 +322,13 @@ class Executors:
             return f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
         return state.to_add
 
-    def _with_further(self, kind: str) -> int:
-        """Return how many executors Ray has to place for `Demand.further`; 0 if there can be no more."""
-        if (state := self._kinds.get(kind)) is None:
-            return 0
-        placed = [each for each in self._watched.values() if each.is_placed and not each.is_leaving]
-        number = 1 + sum(each.kind == kind and each.address in self._demand.known for each in placed)
-        room = min(
-            state.settings.max_count or math.inf, self._most - sum(each.kind != kind for each in placed)
-        )
-        if state.most:
-            return number if number <= room and not state.to_add else 0
-        # The group's own executors have all GPUs of their host.
-        return number if number <= room and not ray_nodes.may_be_full(state.settings, True) else 0
-
-    def _is_full(self, kind: str, now: float) -> bool:
-        if not self._with_further(kind) or self._kinds[kind].error:
-            return True
-        own = [each for each in self._watched.values() if each.is_placed and each.kind == kind]
-        is_waiting = any(each.address is None and now - each.since >= SLOW_S for each in own)
-        return is_waiting and ray_nodes.may_be_full(self._kinds[kind].settings, not self._config.ray_address)
-
     def _lacks_room(self, kind: str, now: float) -> bool:
         """Return whether executors of other kinds may have taken the room for this one."""
-        placed = [each for each in self._watched.values() if each.is_placed]
+        placed = [each for each in self._watched.values() if each.reserves]
         is_slow = any(each.kind == kind and now - each.since >= SLOW_S for each in placed)
         return not self._kinds[kind].to_add and (is_slow or len(placed) >= self._most)
 
-    def _why(self, kind: str, starting: Sequence[_Watched], now: float) -> str:
+    def _why(self, kind: str, starting: Sequence[Watched], now: float) -> str:
         demand, state = self._demand, self._kinds[kind]
         reasons = [
             f"{what} need {number}"
@@ -362,6 +337,8 @@ class Executors:
         ]
         if state.least and kind == CPU:
             reasons.append(f"executor.min_count is {self._config.executor.min_count}")
+        elif state.least and is_nameless(kind):
+            reasons.append(f"replicas is {state.least}")
         elif state.least and state.release is not None:
             reasons.append(f"the app keeps {state.least}")
         elif state.least:
@@ -377,11 +354,15 @@ class Executors:
             )
         return "; ".join(reasons)
 
-    def _described(self, watched: _Watched) -> Placed:
+    def _placed(self) -> dict[str, Placed]:
+        partners, placed = self._watched.partners(), self._watched.items()
+        return {name: self._described(each, name in partners) for name, each in placed if each.is_placed}
+
+    def _described(self, watched: Watched, is_partner: bool) -> Placed:
         info = watched.info
         if info is None:
             return Placed(watched.kind, is_leaving=watched.is_leaving)
-        idle_s = 0.0 if info.address in self._demand.holders else info.idle_s
+        idle_s = 0.0 if info.address in self._demand.holders or is_partner else info.idle_s
         return Placed(info.kind, info.node, idle_s, watched.is_leaving)
 
     # --- releases ---
@@ -398,7 +379,9 @@ class Executors:
         for name, watched in [*self._watched.items()]:
             if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:
                 continue
-            if watched.phase is not ReleasePhase.READY:
+            if watched.partner is not None and not self._follow_nameless(name, watched, now):
+                continue
+            if not watched.takes_calls:
                 self._check_loading(name, watched, releases.get(watched.kind), now)
             elif watched.kind not in releases:
                 if now - watched.asked_at >= SCALE_S / 4:
@@ -410,23 +393,25 @@ class Executors:
             else:
                 ready[watched.kind] += 1
 
-    def _check_loading(self, name: str, watched: _Watched, wanted: WantedRelease | None, now: float) -> None:
+    def _check_loading(self, name: str, watched: Watched, wanted: WantedRelease | None, now: float) -> None:
         if wanted is None:
             self._kill(name)
         elif watched.info and watched.info.release and watched.phase is ReleasePhase.BROKEN:
             self._on_failed(watched.kind, watched.info.release.error)
             self._kill(name)
         elif watched.info is not None and now - watched.since > wanted.timeout_s:
-            self._on_failed(watched.kind, f"its executor was not ready within {wanted.timeout_s:g} s")
+            self._on_crashed(watched.kind, f"its executor was not ready within {wanted.timeout_s:g} s")
             self._kill(name)
 
     def _supply_of_release(self, kind: str, now: float) -> ReleaseSupply:
-        placed = [each for each in self._watched.values() if each.is_placed]
-        own = [each for each in placed if each.kind == kind]
-        loads = [each.info.release for each in own if each.info and each.info.release]
-        ready = [load for load in loads if load.phase is ReleasePhase.READY]
+        placed = [each for each in self._watched.values() if each.reserves]
+        own, ready = [each for each in placed if each.kind == kind], self._watched.ready(kind)
         if (state := self._kinds.get(kind)) is None:
             return ReleaseSupply(len(ready))
+        if is_nameless(kind):
+            functions = tuple({function for load in ready for function in load.functions})
+            error = state.error or self._to_add_for_partner(kind)
+            return ReleaseSupply(len(ready), functions, error, idle_s=now - state.called_at)
         if own:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
             lacks_room = is_waiting and ray_nodes.may_be_full(state.settings, not self._config.ray_address)
@@ -434,6 +419,31 @@ class Executors:
             lacks_room = len(placed) >= self._most and not any(each.is_leaving for each in placed)
         error = f"no executor can start: {state.to_add}" if state.to_add else state.error
         return ReleaseSupply(len(ready), ready[0].functions if ready else (), error, lacks_room)
+
+    # --- nameless releases ---
+
+    def _follow_nameless(self, name: str, watched: Watched, now: float) -> bool:
+        """Send an executor its functions. If it has to be replaced, end it and return False."""
+        assert watched.partner is not None
+        state, is_alone = self._kinds.get(watched.kind), not self._watched.ready(watched.kind)
+        is_lost = self._watched.is_lost(watched.partner)
+        has_failed = watched.phase is ReleasePhase.FAILED
+        if is_lost and not watched.takes_calls:
+            self._kill(name)
+            return False
+        if is_lost or (has_failed and (not is_alone or now - watched.since >= FAILED_S)):
+            watched.is_leaving = True
+            watched.handle.depart.remote(False)
+            return False
+        if state and state.release and watched.info and watched.told != (state.release.functions, is_alone):
+            watched.told = state.release.functions, is_alone
+            watched.handle.want.remote(*watched.told)
+        return True
+
+    def _to_add_for_partner(self, kind: str) -> str:
+        if self._watched.possible_partners(kind):
+            return ""
+        return (self._supply or {}).get(without_nameless(kind), SupplyOfKind()).to_add
 
     # --- starting and leaving ---
 
@@ -448,16 +458,24 @@ class Executors:
         name = names.actor_name(self._config.group_name, names.executor_role("", self._number))
         if name in self._watched or name in self._withdrawn:  # the next number is tried later
             return
-        ip = "" if self._config.ray_address else self._config.host
+        settings, partner = self._kinds[kind].settings, None
+        if not is_nameless(kind):
+            ip = "" if self._config.ray_address else self._config.host
+            options = ray_nodes.options_of(settings, not self._config.ray_address)
+        elif (partner := self._watched.next_partner(kind)) is not None:
+            ip, options = partner.ip, ray_nodes.options_beside(settings, partner.node)
+        else:
+            return
         try:
-            options = ray_nodes.options_of(self._kinds[kind].settings, not self._config.ray_address)
-            handle = start_actor(EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip))
+            handle = start_actor(
+                EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip, partner)
+            )
         except (ValueError, TypeError, RuntimeEnvSetupError) as error:  # Ray refuses the options
             self._on_failed(kind, str(error), is_broken=True)
         else:
-            self._watch(name, _Watched(handle, True, kind, now))
+            self._watch(name, Watched(handle, True, kind, now, partner=partner))
 
-    def _leave(self, watched: _Watched) -> None:
+    def _leave(self, watched: Watched) -> None:
         """End an idle executor, unless it has got a call in the meantime."""
         assert watched.address is not None
         watched.is_leaving = True
@@ -478,17 +496,18 @@ class Executors:
 
     # --- watching ---
 
-    def _watch(self, name: str, watched: _Watched) -> None:
+    def _watch(self, name: str, watched: Watched) -> None:
         self._watched[name] = watched
         self._call(name, watched, 0.0)
 
-    def _call(self, name: str, watched: _Watched, wait_s: float) -> None:
+    def _call(self, name: str, watched: Watched, wait_s: float) -> None:
         """Call an executor; it answers after `wait_s`, or when it ends."""
         if self._watched.get(name) is watched:
-            answer = watched.handle.watch.remote(wait_s, watched.phase).future()
+            release = watched.info and watched.info.release
+            answer = watched.handle.watch.remote(wait_s, release and release.progress).future()
             self._then(answer, lambda done: self._on_answer(name, watched, done))
 
-    def _on_answer(self, name: str, watched: _Watched, done: Any) -> None:
+    def _on_answer(self, name: str, watched: Watched, done: Any) -> None:
         if self._watched.get(name) is not watched:
             return
         error = done.exception()
@@ -498,7 +517,7 @@ class Executors:
         elif isinstance(error, (RuntimeEnvSetupError, ActorUnschedulableError)):
             if watched.is_placed:  # the text has tracebacks, and all output of the installer
                 lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-                self._on_failed(watched.kind, " ".join(lines[-2:]), is_broken=True)
+                self._on_failed(watched.kind, " ".join(lines[-2:]), is_broken=watched.reserves)
             self._forget(name)
         elif isinstance(error, ActorDiedError):
             if watched.is_placed and watched.address is None:
@@ -509,7 +528,7 @@ class Executors:
                     self._on_failed(watched.kind, str(unwrap_error(name, error)))
             self._forget(name)
         elif watched.is_placed and watched.phase is ReleasePhase.LOADING:
-            self._on_failed(
+            self._on_crashed(
                 watched.kind, "its executor ended while it loaded: it crashes, or needs more memory"
             )
             self._kill(name)
@@ -528,13 +547,16 @@ class Executors:
     def _on_failed(self, kind: str, error: str, *, is_broken: bool = False) -> None:
         """Note that an executor could not start, and delay the next one."""
         log.warning("kind=%s did not start: %s", kind, error)
-        if (state := self._kinds.get(kind)) is None:
-            return
-        state.error, state.is_broken = error, is_broken
-        state.start_at = time.monotonic() + (WATCH_S if is_broken else state.pause_s)
-        state.pause_s = min(2 * state.pause_s, WATCH_S)
+        if (state := self._kinds.get(kind)) is not None:
+            state.on_failed(error, time.monotonic(), is_broken=is_broken)
 
-    def _on_begun(self, name: str, watched: _Watched, done: Any) -> None:
+    def _on_crashed(self, kind: str, error: str) -> None:
+        """Note that an executor has ended, or has to be ended, while it loaded its release."""
+        self._on_failed(kind, error)
+        if (state := self._kinds.get(kind)) is not None and is_nameless(kind):
+            state.on_crashed(time.monotonic())
+
+    def _on_begun(self, name: str, watched: Watched, done: Any) -> None:
         if isinstance(error := done.exception(), RayTaskError):  # for example, another program has its ports
             self._on_failed(watched.kind, str(unwrap_error(name, error)))
             ray.kill(watched.handle, no_restart=True)
@@ -543,22 +565,25 @@ class Executors:
 
     def _on_ready(self, kind: str) -> None:
         if (state := self._kinds.get(kind)) is not None:
-            state.pause_s, state.error = FIRST_RETRY_S, ""
+            state.on_ready()
 
-    def _on_info(self, name: str, watched: _Watched, info: ExecutorInfo) -> None:
+    def _on_info(self, name: str, watched: Watched, info: ExecutorInfo) -> None:
         before, phase, watched.info = watched.info, watched.phase, info
         if before is None or before.pid != info.pid:
             self._on_process(name, watched, info)
         if watched.phase is ReleasePhase.READY and phase is not ReleasePhase.READY:
             self._on_ready(watched.kind)
+        elif info.release and watched.phase is ReleasePhase.FAILED and phase is not ReleasePhase.FAILED:
+            self._on_failed(watched.kind, info.release.error)
+            watched.since = time.monotonic()
         watched.is_leaving |= watched.phase is ReleasePhase.WORN
 
-    def _on_process(self, name: str, watched: _Watched, info: ExecutorInfo) -> None:
+    def _on_process(self, name: str, watched: Watched, info: ExecutorInfo) -> None:
         watched.since = time.monotonic() if info.release else watched.since
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
             self._on_died(watched.address, False, 0)
         watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
-        watched.is_leaving = False
+        watched.is_leaving, watched.partner, watched.told = False, info.partner, None
         self._on_started(info)
         if watched.is_placed:  # from now on it may have calls, and is not withdrawn any more
             begun = watched.handle.begin.remote().future()

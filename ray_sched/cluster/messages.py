@@ -10,7 +10,6 @@ from typing import NamedTuple
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.core.pins.events import Pin
 from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, ToAdd
 
 Send = tuple[str, int, str, bytes]
@@ -62,8 +61,6 @@ class PinAnswered(NamedTuple):
     success: bool
     name: str
     """`response_id` of the answer."""
-    is_refused: bool = False
-    """Whether the executor has refused the pin, because the function needs a fresh process."""
 
 
 Event = (
@@ -71,7 +68,6 @@ Event = (
     | ExecutorTimedOut
     | ExecutorBusy
     | CallsWaiting
-    | ReplicasWanted
     | SendsBlocked
     | SendsResumed
     | PinAnswered
@@ -111,6 +107,8 @@ class WantedRelease(NamedTuple):
     """The most executors; None for as many as that kind may have."""
     timeout_s: float
     """Time that each has to load the release."""
+    functions: tuple[str, ...] = ()
+    """The functions of a nameless release."""
 
 
 class ReleaseSupply(NamedTuple):
@@ -122,6 +120,8 @@ class ReleaseSupply(NamedTuple):
     error: str = ""
     """Why the latest executor did not get ready."""
     lacks_room: bool = False
+    idle_s: float = 0.0
+    """The time since the release last had calls."""
 
 
 # --- replies ---
@@ -136,6 +136,15 @@ class PinResult(NamedTuple):
     """True if nothing is pinned yet, because executors have to start."""
 
 
+class Partner(NamedTuple):
+    """The executor whose node and resources an executor of a nameless release shares."""
+
+    actor: str
+    node: str
+    ip: str
+    gpus: str | None
+
+
 class ExecutorInfo(NamedTuple):
     address: Address
     node: str
@@ -143,4 +152,7 @@ class ExecutorInfo(NamedTuple):
     kind: str
     idle_s: float
     release: ReleaseLoad | None = None
-    """The state of the release, if the executor belongs to an app."""
+    """The state of the release, if the executor belongs to one."""
+    gpus: str | None = None
+    """The value of `CUDA_VISIBLE_DEVICES` with which the process has started."""
+    partner: Partner | None = None

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_sched.cluster import ray_internals
 from ray_sched.config import KindConfig
@@ -55,6 +56,12 @@ def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
         "runtime_env": environment,
     }
     return {name: value for name, value in options.items() if value}
+
+
+def options_beside(kind: KindConfig, node: str) -> dict[str, Any]:
+    """Return the options for an executor that uses what another one has reserved on a node."""
+    environment = {name: value for name, value in options_of(kind, True).items() if name == "runtime_env"}
+    return {**environment, "scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
 
 def _needs(kind: KindConfig, is_own_cluster: bool) -> dict[str, float]:

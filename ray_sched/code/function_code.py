@@ -11,17 +11,18 @@ import contextlib
 import inspect
 import pickle
 from collections.abc import Mapping
+from types import FunctionType
 from typing import Any, Final
 
 from ray_sched import pickling
 from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.annotations import names_in
-from ray_sched.code.captured import Captured
+from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
-from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM
+from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
 from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.serialization.values import PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -32,8 +33,6 @@ MAX_WITHIN: Final = 4096
 """Smaller archives of source files are in the function itself."""
 MAX_TWICE: Final = 1_000_000
 """Larger functions contain the code of the program's modules only if they have to."""
-RUN: Final = "run"
-"""The name of the variable that says which run of a program has sent a function."""
 UNAVAILABLE: Final = "ray_sched_unavailable"
 """The name of what original executors get if the code of the program's modules cannot be pickled."""
 
@@ -70,6 +69,7 @@ def build_function(
         raise BadMessageError(
             f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
+    value.setup = _setup_by_name(body)
     value.lines.extend(lines_of(captured.functions))
     if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
         value.variables.add(name=RUN, value=program.run.encode())
@@ -103,7 +103,6 @@ def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None
     if named or sent or large:
         value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
         value.data_bytes = sum(len(piece.content) for piece in large or ())
-        value.setup = _setup_by_name(body)
         if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
             value.body = _with_code(body, name)
     else:
@@ -121,10 +120,10 @@ def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:
 
 
 def _setup_by_name(body: Any) -> bytes:
-    """Return the pickle of a function's `setup` if that can be imported, and is not async."""
+    """Return the pickle of a function's `setup` if that can be imported."""
     served = getattr(body, "function", None)
     setup = served.setup if isinstance(served, Served) else None
-    if inspect.isfunction(setup) and setup.__module__ != "__main__" and not is_async(setup):
+    if isinstance(setup, (FunctionType, CACHED)) and setup.__module__ != "__main__":
         with contextlib.suppress(pickle.PicklingError, AttributeError):
             return pickle.dumps(setup, PROTOCOL)
     return b""

@@ -29,6 +29,15 @@ _NAMES: Final = ("__module__", "__name__", "__qualname__", "__doc__")
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
+class _SetupRun:
+    """The outcome of a `setup` in this process."""
+
+    def __init__(self, is_done: bool) -> None:
+        self.is_done = is_done
+        self.failure: tuple[float, BaseException, TracebackType | None] | None = None
+        """When the `setup` may run again, and its latest error."""
+
+
 class Served:
     """Stored pickles refer to this class by its name."""
 
@@ -38,8 +47,7 @@ class Served:
         self.__wrapped__ = function
         self.setup = setup
         self.settings = settings
-        self._is_set_up = setup is None
-        self._failure: tuple[float, BaseException, TracebackType | None] | None = None
+        self._run = _SetupRun(is_done=setup is None)
         named = function if hasattr(function, "__qualname__") else type(function)
         vars(self).update({name: getattr(named, name, None) for name in _NAMES})
 
@@ -55,24 +63,30 @@ class Served:
             raise result
         return result
 
+    @property
+    def is_set_up(self) -> bool:
+        return self._run.is_done
+
     def set_up(self) -> None:
         """Run `setup`, unless it has succeeded in this process. Raises what it raises."""
-        if self._is_set_up or self.setup is None:
+        run = self._run
+        if run.is_done or self.setup is None:
             return
-        if self._failure is not None and time.monotonic() < self._failure[0]:
-            raise self._failure[1].with_traceback(self._failure[2])
+        if run.failure is not None and time.monotonic() < run.failure[0]:
+            raise run.failure[1].with_traceback(run.failure[2])
         try:
             _completed(self.setup())
         except BaseException as error:
-            self._failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
+            run.failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
             raise
-        self._is_set_up, self._failure = True, None
+        run.is_done, run.failure = True, None
 
     def shares_setup(self, other: Served | None) -> bool:
-        """Return whether another function has run the same `setup`. Then it does not run for this one."""
-        is_shared = other is not None and other.setup is self.setup and other._is_set_up
-        self._is_set_up |= is_shared
-        return is_shared
+        """Return whether another function has the same `setup`. Then that runs only once for both."""
+        if other is None or other.setup is not self.setup:
+            return False
+        self._run = other._run
+        return True
 
     @cached_property
     def _signature(self) -> inspect.Signature:

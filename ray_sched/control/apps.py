@@ -7,7 +7,8 @@ rest, so a deployment goes on if its client dies, and after a restart of any act
 2. It moves the releases to their next states, and writes the table.
 3. It has the Catalog send the calls of each function to the release that serves it.
 
-The Policy learns only after step 3 that an old release may end. The same thread removes unused files.
+The Policy learns only after step 3 that an old release may end. The same thread removes unused files, and
+takes the nameless releases of `setups.py` through the same steps.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class Apps:
         self._left_to_lender: dict[str, int] = {}
         """For each starting release without room: how many executors the serving one keeps meanwhile."""
         self._changed = threading.Event()
+        self._setups = catalog.setups
+        self._setups.on_change = self._changed.set
         self._warnings = RateLimitedWarnings(log)
 
     def load(self) -> None:
@@ -174,17 +177,20 @@ class Apps:
                 self._remove_unused_files()
             except RaySchedError as error:
                 self._warnings.add("the releases of apps are checked again", error)
-            is_starting = self._table.in_state(STARTING)
+            is_starting = self._table.in_state(STARTING) or self._setups.is_loading(self._supply)
             self._changed.wait(STARTING_PERIOD_S if is_starting else self._config.constants.heartbeat_s)
 
     def _step(self) -> None:
         with self._lock:
             self._publish()
-            asked_for, wanted = self._table, self._wanted()
-        if not wanted and not self._told and not asked_for.in_state(DRAINING):
+            asked_for, wanted = self._table, self._wanted() | self._setups.wanted()
+        self._catalog.publish_if_behind()
+        if not wanted and not self._told and not asked_for.in_state(DRAINING) and self._setups.is_empty:
             return
         supply = self._policy.get("run_releases", wanted, timeout_s=self._config.constants.answer_timeout_s)
         self._told = wanted
+        if supply is not None:
+            self._setups.advance(supply)
         with self._lock:
             if supply is None or self._table is not asked_for:
                 return

@@ -29,6 +29,7 @@ from ray_sched.cluster.messages import PinResult
 from ray_sched.code.signatures import traits_in
 from ray_sched.config import Config
 from ray_sched.control.catalog_store import CatalogStore
+from ray_sched.control.setups import Setups
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.dag_plans import Limits
 from ray_sched.core.catalog.function_settings import (
@@ -38,6 +39,7 @@ from ray_sched.core.catalog.function_settings import (
     FunctionSettings,
     checked,
 )
+from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     GENERATED_MARK,
@@ -87,6 +89,7 @@ class Catalog:
         """True if the Ingress may have missed an update."""
         self._lock = threading.Lock()
         self._kinds = tuple(config.kinds)
+        self.setups = Setups(config, kvs, self._set_versions)
         self._settings_lock = threading.Lock()
         self._deployed: Mapping[str, tuple[str, DeployedFunction]] = {}
         """The kind of executor and the description of each deployed function, from the latest `serve`."""
@@ -138,18 +141,16 @@ class Catalog:
                 self._updates.set_traits(function.name, traits)
         before = self._updates.settings.get(function.name, NO_SETTINGS)
         if settings.replicas:  # the same code is not loaded again
-            digest = hashlib.sha256(function.body).hexdigest()[:16]
-            version = max(time.time_ns() // 1000, before.version + 1)
-            settings = settings._replace(
-                digest=digest, version=before.version if digest == before.digest else version
-            )
+            settings = settings._replace(digest=hashlib.sha256(function.body).hexdigest()[:16])
         if has_other_kind := function.kind != self._updates.kinds.get(function.name, ""):
             self._store.set_kind(function.name, function.kind)
         if settings != before:
             self._store.set_settings(function.name, settings)
-        if has_other_kind or settings != before:
+        if has_other_settings := has_other_kind or settings != before or settings.replicas:
             self._read_settings()
-        if has_other_kind or settings != before or traits != earlier:
+        if settings.replicas:
+            self.setups.add_owner(function.name, function.owner[:ID_LENGTH])
+        if has_other_settings or traits != earlier:
             self._publish()
         self._note(function.name, "function {} is registered")
 
@@ -158,10 +159,14 @@ class Catalog:
             found, updates = (self._store.kinds(), self._store.settings()), self._updates
             for name, (kind, function) in self._deployed.items():
                 found[0][name] = kind
-                # Each executor of a release has run the function's `setup`, so it needs no pins.
+                # Each executor of a release has run the function's `setup`, so it needs no other release.
                 found[1][name] = FunctionSettings(function.batch_size, function.batch_wait_s)
+            self.setups.follow(found[1], found[0])
             if found != (updates.kinds, updates.settings):
                 (updates.kinds, updates.settings), self._is_behind = found, True
+
+    def _set_versions(self, versions: Mapping[str, FunctionVersions]) -> None:
+        self._updates.versions, self._is_behind = versions, True
 
     def create_dag(self, dag: cb.Dag, num_replicas: int = 0, replace: bool = False) -> None:
         """Create a DAG, as described at the top of this file. 0 replicas mean the configured number.

@@ -54,14 +54,12 @@ from ray_sched.core.pins.events import (
     PinRequest,
     PinsDone,
     SendPin,
-    SendRestart,
     SendUnpin,
 )
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import DEPARTED_KEPT, ExecutorTable
-from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
@@ -146,7 +144,7 @@ class PolicyActor:
             self._batch = (sender, number)
             for event in events:
                 self._on_event(event, now)
-            if any(isinstance(event, (CallsWaiting, ReplicasWanted)) for event in events):
+            if any(isinstance(event, CallsWaiting) for event in events):
                 self._report_demand()
 
     @ray.method(concurrency_group="pins")
@@ -320,8 +318,8 @@ class PolicyActor:
                     self._carry_out(self._pinning.on_status(status.address, status.functions, now))
                 elif known is not None:
                     self._carry_out(self._pinning.on_gone(status.address, now))
-            case PinAnswered(success, name, is_refused):
-                self._carry_out(self._pinning.on_answer(success, name, now, is_refused=is_refused))
+            case PinAnswered(success, name):
+                self._carry_out(self._pinning.on_answer(success, name, now))
             case ExecutorTimedOut(address, at):
                 known = self._table.executors.get(address)
                 if known is not None and at >= known.last_seen:
@@ -333,8 +331,6 @@ class PolicyActor:
                     self._table.book(known)
             case CallsWaiting(needed):
                 self._needed_by_calls = needed
-            case ReplicasWanted():
-                self._carry_out(self._pinning.want(event, now))
             case SendsBlocked(address):
                 self._table.suspect(address)
             case SendsResumed(address):
@@ -344,22 +340,18 @@ class PolicyActor:
         sends: list[Send] = []
         for effect in effects:
             match effect:
-                case SendPin((ip, tid), function, batching, request, has_setup):
+                case SendPin((ip, tid), function, batching, request):
                     self._pin_log.add((ip, tid), function)
                     message = internal_pb2.PinFunction(
                         name=function,
                         response_address=self._config.address,
                         batching=batching,
                         request=request,
-                        has_setup=has_setup,
                     )
                     sends.append((ip, tid, "pin", message.SerializeToString()))
                 case SendUnpin((ip, tid), function):
                     self._pin_log.add((ip, tid), function)
                     sends.append((ip, tid, "unpin", function.encode()))
-                case SendRestart((ip, tid)):
-                    message = internal_pb2.PinFunction(restarts=True)
-                    sends.append((ip, tid, "pin", message.SerializeToString()))
                 case Forget(address, function):
                     self._pin_log.discard(address, function)
                 case PinsDone(transaction):
@@ -384,10 +376,8 @@ class PolicyActor:
                 self._pinning.needed(),
                 frozenset(self._pinning.holders()),
                 {address: executor.kind for address, executor in table.items()},
-                self._pinning.fresh.further,
             )
         )
-        self._pinning.fresh.full = self._executors.full
 
     # --- called by the threads of the executors and the reservations ---
 

@@ -17,7 +17,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -88,6 +88,7 @@ class SchedulerActor:
     def _run(self) -> None:
         while not self._catalog.is_loaded.is_set():
             try:
+                self._catalog.setups.load()
                 self._apps.load()
                 self._catalog.load()
             except RaySchedError as error:
@@ -196,6 +197,11 @@ class SchedulerActor:
     def keep_dags(self, names: Sequence[str]) -> None:
         """From the Ingress: jobs or schedules need these functions and DAGs."""
         self._catalog.keep_dags(names)
+
+    async def make_releases(self, called: Mapping[str, str]) -> None:
+        """From the Ingress: calls of these functions with `setup` wait, each for a kind of executor."""
+        if self._catalog.is_loaded.is_set():  # the Ingress asks again
+            await self._requests.run("apps", self._catalog.setups.add_private, called)
 
     def dag_functions(self) -> dict[str, Sequence[str]]:
         return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}

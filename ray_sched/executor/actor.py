@@ -14,7 +14,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.cluster import local_mode
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
-from ray_sched.cluster.messages import ExecutorInfo
+from ray_sched.cluster.messages import ExecutorInfo, Partner
 from ray_sched.cluster.names import executor_role
 from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
@@ -24,6 +24,8 @@ from ray_sched.wire.kinds import CPU, is_release
 from ray_sched.wire.ports import FIRST_PLACED
 
 logger = logging.getLogger(__name__)
+
+GPUS: Final = "CUDA_VISIBLE_DEVICES"
 
 
 class ExecutorActor:
@@ -36,11 +38,16 @@ class ExecutorActor:
     CONCURRENCY_GROUPS: Final = {"watch": 16}
     """The Policy of each group always has a call waiting here. It fails when this actor dies."""
 
-    def __init__(self, config: Config, tid: int, kind: str = CPU, ip: str = "") -> None:
+    def __init__(
+        self, config: Config, tid: int, kind: str = CPU, ip: str = "", partner: Partner | None = None
+    ) -> None:
         from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
 
         self._config = config
         self._started_at = time.time()
+        if partner is not None and partner.gpus is not None:
+            os.environ[GPUS] = partner.gpus
+        self._partner, self._gpus = partner, os.environ.get(GPUS)
         self._is_ending = False
         self._release = ReleaseLoad() if is_release(kind) else None
         self._changed = threading.Condition()
@@ -82,16 +89,23 @@ class ExecutorActor:
             self._has_begun = True
             self._server.load_release()
 
+    def want(self, functions: tuple[str, ...], is_alone: bool) -> None:
+        """Set the functions of this executor's nameless release: see `LoadedNamelessRelease.want`."""
+        self._server.want(functions, is_alone=is_alone)
+
     @ray.method(concurrency_group="watch")
-    def watch(self, seconds: float, phase: ReleasePhase | None = None) -> ExecutorInfo:
-        """Return after this time, when this executor ends, or when its release is not in this phase."""
+    def watch(self, seconds: float, progress: tuple[ReleasePhase, int] | None = None) -> ExecutorInfo:
+        """Return after this time, when this executor ends, or when its release has another `progress`."""
         with self._changed:
             self._changed.wait_for(
-                lambda: self._is_ending or (self._release and self._release.phase) is not phase, seconds
+                lambda: self._is_ending or (self._release and self._release.progress) != progress, seconds
             )
         server, node = self._server, ray.get_runtime_context().get_node_id()
         idle_s = server.idle_s if self._has_begun else 0.0
-        return ExecutorInfo((server.ip, server.tid), node, os.getpid(), server.kind, idle_s, self._release)
+        address, release = (server.ip, server.tid), self._release
+        return ExecutorInfo(
+            address, node, os.getpid(), server.kind, idle_s, release, self._gpus, self._partner
+        )
 
     def _on_release(self, release: ReleaseLoad) -> None:
         with self._changed:

@@ -21,9 +21,11 @@ from typing import Any, Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.releases import ReleaseLoad, table_key
 from ray_sched.core.executing.events import DepartArrived
 from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
+from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import DIED, Components
@@ -32,7 +34,7 @@ from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.running import RunningFunction
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
-from ray_sched.wire.kinds import CPU, is_release
+from ray_sched.wire.kinds import CPU, is_nameless, is_release
 
 logger = logging.getLogger(__name__)
 
@@ -44,12 +46,11 @@ class ExecutorServer:
     """Executor thread `tid` on `ip`, by default on the group's host.
 
     Args:
-        on_stuck: Called in the I/O thread if a function must be stopped, or takes too long to load. Called
-            in the run thread if the Policy asks for a fresh process. By default the process exits with
-            status 1, and has to be started again.
+        on_stuck: Called in the I/O thread if a function must be stopped, or takes too long to load. By
+            default the process exits with status 1, and has to be started again.
         on_departed: Called in the run thread when a departing executor has finished. `stop` is still
             necessary.
-        on_release: Called in the run thread when an app's executor enters another phase.
+        on_release: Called in the run thread when the state of the executor's release changes.
         owns_process: Whether programs may change the process's modules, paths and working directory.
             Otherwise functions use those of this process.
     """
@@ -75,8 +76,11 @@ class ExecutorServer:
         self._on_stuck = on_stuck
         self._on_departed = on_departed
         self._owns_process = owns_process
-        self._release: LoadedRelease | None = None
-        if is_release(kind):
+        self._release: LoadedRelease | LoadedNamelessRelease | None = None
+        if is_nameless(kind):
+            key = nameless_releases.table_key(config.kvs.host, config.group_name)
+            self._release = LoadedNamelessRelease(kind, key, on_release)
+        elif is_release(kind):
             key = table_key(config.kvs.host, config.group_name)
             self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
         self._threads: list[threading.Thread] = []
@@ -89,7 +93,7 @@ class ExecutorServer:
         self._parts = parts = Components(
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release
         )
-        self._run_thread = RunThread(parts, self._on_departed, self._on_stuck)
+        self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
         for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):
             thread = threading.Thread(target=target, name=f"executor-{self.tid}-{name}", daemon=True)
@@ -97,9 +101,14 @@ class ExecutorServer:
             thread.start()
 
     def load_release(self) -> None:
-        """Let an app's executor run the user's code. It takes no calls until that is done."""
+        """Let the executor of a release run the user's code. It takes no calls until that is done."""
         if self._release is not None:
             self._release.may_load.set()
+
+    def want(self, functions: tuple[str, ...], *, is_alone: bool) -> None:
+        """Set the functions of a nameless release: see `LoadedNamelessRelease.want`."""
+        assert isinstance(self._release, LoadedNamelessRelease)
+        self._release.want(functions, is_alone=is_alone)
 
     def status(self) -> dict[str, Any]:
         """Return its address, its functions, what it is doing, and its counters."""
@@ -186,5 +195,5 @@ class ExecutorServer:
             self._run_thread.is_abandoned = True
             self._parts.reports.end_all(DIED)
             self._parts.close()
-        if self._release is not None:
+        if isinstance(self._release, LoadedRelease):
             self._release.leave()

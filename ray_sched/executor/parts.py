@@ -17,6 +17,7 @@ from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import PREFIX, Functions
+from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.original_answers import OriginalAnswers
@@ -106,7 +107,7 @@ class Components:
         kind: str,
         history: History,
         owns_process: bool,
-        release: LoadedRelease | None = None,
+        release: LoadedRelease | LoadedNamelessRelease | None = None,
     ) -> None:
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")

@@ -208,8 +208,7 @@ class ExecutorUpdates:
         address, function = parse_answer_name(answer.response_id)
         if answer.success and address in self._table.executors:
             self._table.pinned(address, function, now, named=True)
-        is_refused = answer.error == cb.NOT_PINNED
-        self._events.add(PinAnswered(answer.success, answer.response_id, is_refused), urgent=True)
+        self._events.add(PinAnswered(answer.success, answer.response_id), urgent=True)
 
     def remove_silent(self, now: float) -> None:
         """Remove the executors that have been silent for too long.

@@ -21,7 +21,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -37,9 +37,9 @@ from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
 from ray_sched.core.jobs.ledger import SHELVED_S
 from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.placement import switching
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
@@ -75,6 +75,9 @@ class Outside(JobOutside, Protocol):
 
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
+
+    def request_releases(self, called: Mapping[str, str]) -> None:
+        """Ask the Scheduler for the releases of these functions with `setup`, each with a kind."""
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         """Write results and fallback errors to the store: see `ResultWriter.write`."""
@@ -158,9 +161,7 @@ class CallHandler:
             SHELVED_S,
         )
         self._dispatcher = owner.dispatcher
-        self._functions = owner.dispatcher.functions
-        self._functions.replicas.is_running = self.programs.is_running
-        self._wants_replicas = False
+        self._functions = owner.dispatcher.functions.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._dispatcher.to_add[kind] = ""  # until the Policy reports the supply
         self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
@@ -215,8 +216,6 @@ class CallHandler:
             self._follow_up(now)
         if not self._reported and (self._dispatcher.sent != self._sent_before or self._waiting.count):
             self._report_needed(now)  # the next heartbeat would be later
-        if self._functions.replicas.is_due and self.startup.phase is SERVING:
-            self._report_replicas(now)
 
     def _decide(self, now: float) -> None:
         """Make all changes of this turn, so that the journal gets them before any message leaves."""
@@ -264,6 +263,8 @@ class CallHandler:
             self.jobs.flush(now)
         if any(self._for_outside):
             self._start_outside_work()
+        if self._functions.lacks_release:
+            self._request_releases()
 
     def _start_outside_work(self) -> None:
         """Carry out the effects on the store and on connections."""
@@ -298,7 +299,7 @@ class CallHandler:
         self.owner.tick(now)
         self.jobs.tick(now)
         self._report_needed(now)
-        self._report_replicas(now)
+        self._request_releases()
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
         for program in self.programs.dead(now):
@@ -354,12 +355,11 @@ class CallHandler:
             self._events.add(CallsWaiting(needed), urgent=not self._reported)
             self._reported = needed
 
-    def _report_replicas(self, now: float) -> None:
-        """Send the Policy which functions with `setup` need pins, for as long as there are any."""
-        wanted = self._functions.wanted(now)
-        if wanted is not None or self._wants_replicas:
-            self._events.add(wanted or ReplicasWanted({}), urgent=True)
-        self._wants_replicas = wanted is not None
+    def _request_releases(self) -> None:
+        """Tell the Scheduler which functions with `setup` have calls, but no release."""
+        self._functions.lacks_release = False
+        if called := switching.without_release(self._dispatcher.waiting):
+            self._outside.request_releases(called)
 
     def on_supply(self, supply: Supply) -> None:
         """Note the Policy's report of how many executors there are, and whether further ones may start."""
@@ -417,7 +417,7 @@ class CallHandler:
                 self.owner.books.arrivals.forget_dag(name)
             else:
                 plans[name] = plan_of(parse(cb.Dag, dag))
-        self._functions.replicas.learn(update.settings, update.kinds)
+        self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
         self._dispatcher.codes.update(update.functions)
         self._dispatcher.traits.update(update.traits)

@@ -15,7 +15,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -490,6 +490,9 @@ class IngressLoop:
 
     def keep_dags(self, names: Sequence[str]) -> None:
         self._worker.notify(self._scheduler, "keep_dags", names)
+
+    def request_releases(self, called: Mapping[str, str]) -> None:
+        self._worker.notify(self._scheduler, "make_releases", called)
 
     def probe(self, address: Address) -> None:
         def probe() -> None:

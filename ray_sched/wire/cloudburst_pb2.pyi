@@ -80,7 +80,7 @@ STREAM: Cancel
 NOT_YET: Cancel
 
 class Function(_message.Message):
-    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas")
+    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +90,7 @@ class Function(_message.Message):
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     name: str
     body: bytes
     expires: bool
@@ -99,7 +100,8 @@ class Function(_message.Message):
     batch_size: int
     batch_wait_s: float
     replicas: int
-    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
+    owner: str
+    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class RemoteError(_message.Message):
     __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "arguments", "prints", "retry_after_s", "http_status")

@@ -15,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "loading", "setup_times", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending")
     IP_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -34,8 +34,6 @@ class ThreadStatus(_message.Message):
     IS_LATE_FIELD_NUMBER: _ClassVar[int]
     RUN_TIMES_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
-    LOADING_FIELD_NUMBER: _ClassVar[int]
-    SETUP_TIMES_FIELD_NUMBER: _ClassVar[int]
     LAST_RUN_FIELD_NUMBER: _ClassVar[int]
     LAST_RUN_AGE_US_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
@@ -65,8 +63,6 @@ class ThreadStatus(_message.Message):
     is_late: bool
     run_times: _containers.RepeatedCompositeFieldContainer[RunTime]
     busy: float
-    loading: str
-    setup_times: _containers.RepeatedCompositeFieldContainer[RunTime]
     last_run: int
     last_run_age_us: int
     reports: _containers.RepeatedCompositeFieldContainer[_calls_pb2.Report]
@@ -78,19 +74,17 @@ class ThreadStatus(_message.Message):
     kept: _containers.RepeatedCompositeFieldContainer[_calls_pb2.KeptBlob]
     reads_stored_arguments: bool
     is_ending: bool
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., loading: _Optional[str] = ..., setup_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ...) -> None: ...
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ...) -> None: ...
 
 class RunTime(_message.Message):
-    __slots__ = ("function", "microseconds", "is_first", "has_failed")
+    __slots__ = ("function", "microseconds", "is_first")
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     MICROSECONDS_FIELD_NUMBER: _ClassVar[int]
     IS_FIRST_FIELD_NUMBER: _ClassVar[int]
-    HAS_FAILED_FIELD_NUMBER: _ClassVar[int]
     function: str
     microseconds: int
     is_first: bool
-    has_failed: bool
-    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ..., has_failed: bool = ...) -> None: ...
+    def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ...) -> None: ...
 
 class SchedulerStatus(_message.Message):
     __slots__ = ("dags", "function_locations", "more_dags", "more_locations")
@@ -142,17 +136,13 @@ class ExecutorStatistics(_message.Message):
     def __init__(self, functions: _Optional[_Iterable[_Union[ExecutorStatistics.FunctionStatistics, _Mapping]]] = ..., dags: _Optional[_Iterable[_Union[ExecutorStatistics.DagStatistics, _Mapping]]] = ...) -> None: ...
 
 class PinFunction(_message.Message):
-    __slots__ = ("name", "response_address", "batching", "request", "has_setup", "restarts")
+    __slots__ = ("name", "response_address", "batching", "request")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BATCHING_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
-    HAS_SETUP_FIELD_NUMBER: _ClassVar[int]
-    RESTARTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     response_address: str
     batching: bool
     request: str
-    has_setup: bool
-    restarts: bool
-    def __init__(self, name: _Optional[str] = ..., response_address: _Optional[str] = ..., batching: bool = ..., request: _Optional[str] = ..., has_setup: bool = ..., restarts: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., response_address: _Optional[str] = ..., batching: bool = ..., request: _Optional[str] = ...) -> None: ...

@@ -1,6 +1,8 @@
 """The kinds of executors in messages.
 
-Original programs know two. The settings may add others, and each release of an app is one.
+Original programs know two. The settings may add others, and each release is one. The kind of an app's release
+has its name and number, as in `shop@3`. That of a nameless release has its id and a kind of the settings,
+as in `predict~5d41402abc4b@gpu`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ GPU: Final = "gpu"
 BUILT_IN: Final = (CPU, GPU)
 _RELEASE_MARK: Final = "@"
 """Marks the kind of a release. The settings do not allow this character in the name of a kind."""
+_NAMELESS_MARK: Final = "~"
+"""Marks the id of a nameless release. The name of an app cannot have this character."""
 
 
 def of_release(app: str, number: int) -> str:
@@ -24,6 +28,25 @@ def of_release(app: str, number: int) -> str:
 
 def is_release(kind: str) -> bool:
     return _RELEASE_MARK in kind
+
+
+def of_nameless(release: str, kind: str) -> str:
+    return f"{release}{_RELEASE_MARK}{kind}"
+
+
+def is_nameless(kind: str) -> bool:
+    return _NAMELESS_MARK in kind and _RELEASE_MARK in kind
+
+
+def parts_of(nameless: str) -> tuple[str, str]:
+    """Return the arguments from which `of_nameless` has made a kind."""
+    release, _, kind = nameless.partition(_RELEASE_MARK)
+    return release, kind
+
+
+def without_nameless(kind: str) -> str:
+    """Return the kind in the settings for that of a nameless release, and other kinds as they are."""
+    return parts_of(kind)[1] if is_nameless(kind) else kind
 
 
 def of_function(function: cb.Dag.FunctionReference) -> str:
@@ -41,6 +64,7 @@ def label(kind: str) -> str:
 
 def noun(kind: str) -> str:
     """Return what errors call an executor of this kind."""
+    kind = without_nameless(kind)
     return {CPU: "executor", GPU: "GPU executor"}.get(kind, f"executor of the kind {kind!r}")
 
 

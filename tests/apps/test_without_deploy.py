@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,10 @@ from shop.models import Order, Receipt
 def order(name):
     Order.objects.create(name=name, vat=settings.VAT)
     return settings.VAT, Receipt.objects.count(), len(apps.app_configs), os.getpid()
+
+@ray_sched.function(setup=set_up, name="plain.count")
+def count():
+    return Order.objects.count(), os.getpid()
 """,
     "old_worker.py": """
 import django, os, time
@@ -60,6 +65,25 @@ def weights():
 def predict(x):
     return weights() * x, os.getpid()
 """
+VERSIONED = """
+import ray_sched
+
+def load(): ...
+
+@ray_sched.function(setup=load)
+def answer():
+    return {version}
+"""
+OWN_CALLS = """
+import ray_sched, versioned
+
+client = ray_sched.connect()
+answer = versioned.answer.of_client(client)
+calls = [answer(), answer.enqueue(), client.submit(lambda: versioned.answer().result())]
+client.register_dag("of versioned", [answer.name], replace=True)
+calls.append(client.call_dag("of versioned", {answer.name: []}))
+print(*[each.result() for each in calls])
+"""
 CONNECT = "import model, ray_sched; client = ray_sched.connect()"
 
 
@@ -73,6 +97,8 @@ def test_each_version_of_a_django_project_runs_in_a_process_of_its_own(
     assert shop.python(f"import urls; {ORDER}").split()[:3] == ["19", "2", "1"]
     order = client.function("plain.order")
     assert order("b").result()[:3] == (19, 3, 1)
+    count = client.function("plain.count")
+    eventually(lambda: count().result()[1] == order("b").result()[3], "one process has both functions")
 
     with shop.start("-B", "old_worker.py", DJANGO_SETTINGS_MODULE="conf") as old:
         try:
@@ -91,6 +117,33 @@ def test_each_version_of_a_django_project_runs_in_a_process_of_its_own(
     assert output.startswith("21 "), errors
     assert client.kvs.get_bytes("funcs/plain.order") == stored
     client.remove("plain.order")
+    client.remove("plain.count")
+
+
+def test_each_run_of_a_program_gets_the_answers_of_its_own_code(
+    tmp_path: Path, group: RunningGroup, client: Client
+) -> None:
+    project = Project(tmp_path, group.host)
+    for version in "123":
+        project.write({"versioned.py": VERSIONED.format(version=version)})
+        assert project.run("-B", "-c", OWN_CALLS).split() == [version] * 4
+    client.delete_dag("of versioned")
+    client.remove("versioned.answer")
+
+
+def test_an_app_whose_function_has_a_setup_may_give_back_its_last_executor(
+    tmp_path: Path, group: RunningGroup, client: Client
+) -> None:
+    project = Project(tmp_path, group.host)
+    project.write({"versioned.py": VERSIONED.format(version=1)})
+    release = client.deploy("versioned", executors=(0, 2), folder=tmp_path)
+
+    def wanted() -> int:
+        return json.loads(project.command("status", "--json"))["supply"][f"versioned@{release.number}"][
+            "wanted"
+        ]
+
+    eventually(lambda: wanted() == 0, "its executor is not needed", PATIENCE_S)
 
 
 def test_a_model_reads_its_weights_again_and_outlives_a_version_that_fails_and_other_files(

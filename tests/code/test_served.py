@@ -91,12 +91,10 @@ def test_a_failed_setup_runs_again_after_a_pause_and_then_never_again(
 
 
 def test_settings_are_read_back_from_names_and_from_the_store() -> None:
-    private, public = FunctionSettings(32, 0.005, 2, program="ab12"), FunctionSettings(0, 0.0, 1, 17, "ff")
+    private, public = FunctionSettings(32, 0.005, 2, program="ab12"), FunctionSettings(0, 0.0, 1, "ff")
     name = function_settings.private_name("f~12", private)
     assert function_settings.settings_in(name) == private
     assert function_settings.settings_in("b1w1r1p1") == function_settings.settings_in("f~12") == NO_SETTINGS
-    pins = [function_settings.pin_name(name, private), function_settings.pin_name("g", public), "g", "f~12"]
-    assert [*map(function_settings.function_of_pin, pins)] == [name, "g", "", ""]
     assert function_settings.from_stored(function_settings.to_stored({"g": public})) == {"g": public}
     assert function_settings.from_stored(None) == {}
     for wrong in b"[]", b"\xff", b'{"g": {}}':

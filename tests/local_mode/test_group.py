@@ -45,6 +45,13 @@ def test_all_actors_are_in_this_process(group: Group) -> None:
     assert pids == {os.getpid()}
 
 
+def test_a_function_with_setup_runs_it_before_its_first_call_on_an_executor(client: Client) -> None:
+    loads: list[int] = []
+    for name in None, "with_setup":
+        counted = client.function(lambda: len(loads), name=name, setup=lambda: loads.append(1))
+        assert [counted().result(WAIT_S) for _ in range(5)] == [1] * 5
+
+
 def test_functions_return_values_and_errors(scheduler: Any, client: Client) -> None:
     get(scheduler.register.remote(lambda _, x: x + 1, "incr"))
     assert client.function("incr")(41).get(timeout_s=WAIT_S) == 42

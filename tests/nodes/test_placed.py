@@ -98,6 +98,24 @@ def test_an_app_runs_on_two_nodes_and_is_deployed_again(client: Client, tmp_path
     client.remove("far")
 
 
+def test_the_replicas_of_a_function_with_setup_start_their_partners(client: Client, tmp_path: Path) -> None:
+    def load() -> None:
+        (tmp_path / ray.util.get_node_ip_address()).touch()
+
+    eventually(all_have_left, "the executors leave")
+    model = client.function(abs, name="model", setup=load, replicas=2)
+    try:
+        eventually(
+            lambda: len([*tmp_path.iterdir()]) == 2,
+            "two nodes have a replica",
+            details=lambda: policy_status(HOST),
+        )
+        assert model(-1).result(START_S) == 1
+        assert ray.available_resources()["CPU"] == 1
+    finally:
+        client.remove("model")
+
+
 def test_after_the_idle_time_the_cpus_are_free_and_calls_bring_executors_back(client: Client) -> None:
     eventually(all_have_left, "the executors leave")
     assert client.submit(pow, 2, 10).result(timeout=START_S) == 1024

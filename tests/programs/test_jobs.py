@@ -245,7 +245,7 @@ framework.set_up()
 import needy
 
 print(needy.module().result())
-ray_sched.connect().function(abs, name="needy.module")  # its pin ends
+ray_sched.connect().function(abs, name="needy.module")  # its release ends
 """,
 }
 

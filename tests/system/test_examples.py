@@ -83,13 +83,14 @@ def test_programs_print_their_results(
 
 @pytest.mark.cluster
 def test_tokens_are_streamed_and_links_checked(
-    names: dict[str, Any], capsys: pytest.CaptureFixture[str]
+    names: dict[str, Any], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = f"http://{CONFIG.host}:{CONFIG.web.port}"
     run_program("tokens.py")
     run_program("check_links.py", url)
     assert capsys.readouterr().out == f"orange yellow green blue\n{url} 401\n"
     answer = httpx.post(f"{url}/functions/tokens?token={CONFIG.web.token}", json=["yellow"], timeout=60)
+    client.remove("tokens")  # it has an executor of its own
     assert answer.text == 'data: "green"\n\ndata: "blue"\n\n'
 
 

@@ -49,14 +49,20 @@ def other():
 
 @pytest.fixture
 def own(group: Group) -> Iterator[Client]:
-    """A program of its own, whose pins end with the test."""
+    """A program of its own, whose releases end with the test."""
     with ray_sched.connect(HOST) as client:
         yield client
 
 
-def pins(group: Group, name: str) -> list[str]:
-    executors = group_status.of_group(group)["executors"]
-    return [each["address"] for each in executors for pin in each["pinned_for"] if f"{name}~" in pin]
+@pytest.fixture(scope="module", autouse=True)
+def no_release_stays(group: Group) -> Iterator[None]:
+    yield
+    eventually(lambda: not replicas(group, ""), "all releases have ended")
+
+
+def replicas(group: Group, name: str) -> int:
+    """Return how many executors of nameless releases take calls, for functions whose names end so."""
+    return sum(f"{name}~" in each["type"] for each in group_status.of_group(group)["executors"])
 
 
 # --- batches ---
@@ -119,7 +125,7 @@ def test_settings_need_the_code(client: Client) -> None:
 # --- setup ---
 
 
-def test_what_setup_sets_stays_and_its_pins_end_with_the_program(group: Group, own: Client) -> None:
+def test_what_setup_sets_stays_and_its_release_ends_with_the_program(group: Group, own: Client) -> None:
     script: dict[str, Any] = {"__name__": "__main__", "functools": functools, "os": os}
     exec(
         "model, loads = None, []\n"
@@ -131,11 +137,9 @@ def test_what_setup_sets_stays_and_its_pins_end_with_the_program(group: Group, o
     )
     kept = own.function(script["kept"], setup=script["load"], replicas=2)
     assert [kept().result() for _ in range(5)] == [(True, ["cache", "setup"])] * 5
-    eventually(lambda: len(pins(group, "kept")) == 2, "both replicas are ready")
-    held = lambda: [name for name in group_status.of_group(group)["reservations"]["held"] if "kept~" in name]  # noqa: E731
-    eventually(lambda: len(held()) == 2, "Ray has both pins")
+    eventually(lambda: replicas(group, "kept") == 2, "both replicas are ready")
     own.close()
-    eventually(lambda: not pins(group, "kept") and not held(), "the pins end")
+    eventually(lambda: not replicas(group, "kept"), "the release ends")
 
 
 def test_setup_sets_a_variable_of_a_module(
@@ -146,7 +150,7 @@ def test_setup_sets_a_variable_of_a_module(
     module: Any = importlib.import_module("scaling_model")
     try:
         module.scale = 3
-        predict = own.function(module.predict, setup=module.load, replicas=3)
+        predict = own.function(module.predict, setup=module.load)
         assert predict(2).result() == (6, 1)
         module.model = "of the program"
         assert {model for model, _ in own.map(lambda _: module.other(), range(30))} == {"of the program"}
@@ -201,7 +205,7 @@ def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Cli
 
 @pytest.mark.slow
 def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
-    group: Group, client: Client, tmp_path: Path
+    group: Group, client: Client, own: Client, tmp_path: Path
 ) -> None:
     gate = tmp_path / "may load"
 
@@ -211,26 +215,42 @@ def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
             while not gate.exists():
                 time.sleep(0.01)
 
-        return client.function(lambda: (version, os.getpid()), name="gated", setup=load, replicas=2)
+        return own.function(lambda: (version, os.getpid()), name="gated", setup=load, replicas=2)
 
     gate.touch()
-    gated = register(1).options(retries=1)
+    register(1)
+    gated = client.function("gated").options(retries=1)
     try:
-        eventually(lambda: len(pins(group, "gated")) == 2, "both replicas are ready")
+        eventually(lambda: replicas(group, "gated") == 2, "both replicas are ready")
         gate.unlink()
         os.kill(gated().result()[1], signal.SIGKILL)
         eventually(lambda: len([*tmp_path.glob("1 *")]) == 3, "a third process loads", 120)
         assert len({gated().result(WAIT_S) for _ in range(10)}) == 1
         gate.touch()
-        eventually(lambda: len(pins(group, "gated")) == 2, "both replicas are ready again")
+        eventually(lambda: replicas(group, "gated") == 2, "both replicas are ready again")
         gate.unlink()
-        register(2)
+        of_its_program = register(2)()
         eventually(lambda: [*tmp_path.glob("2 *")], "the new code loads")
         assert {gated().result(WAIT_S)[0] for _ in range(10)} == {1}
+        assert not of_its_program.done()
         gate.touch()
+        assert of_its_program.result(WAIT_S)[0] == 2
         eventually(lambda: gated().result(WAIT_S)[0] == 2, "the new code takes over")
     finally:
         gate.touch()
         client.function(abs, name="gated")
-    eventually(lambda: not pins(group, "gated"), "the pins end")
-    eventually(lambda: len(group_status.of_group(group)["executors"]) == 3, "the executor is back", 120)
+
+
+@pytest.mark.slow
+def test_requests_stay_with_the_old_version_if_the_setup_of_a_new_one_crashes(own: Client) -> None:
+    old = own.function(os.getpid, name="crashing", setup=dict)().result(WAIT_S)
+    try:
+        new = own.function(lambda: "new", name="crashing", setup=lambda: os._exit(3))()
+        with httpx.Client(base_url=URL, headers=HEADERS, timeout=WAIT_S) as http:
+            answers = set()
+            eventually(lambda: answers.add(http.post("/functions/crashing", json=[]).text) or new.done())
+            assert answers | {http.post("/functions/crashing", json=[]).text} == {str(old)}
+        with pytest.raises(ray_sched.NoResourcesError, match="its setup has ended 2 or more executors"):
+            new.result()
+    finally:
+        own.remove("crashing")

@@ -187,20 +187,21 @@ def test_functions_with_setup_stay_ready_through_the_death_of_all_actors_but_the
     def load() -> None:
         note(tmp_path / "loads")
 
-    def ready() -> list[str]:
-        return [pin for pin in pins(group) if "die_model~" in pin]
+    def replicas() -> int:
+        supply = group.status()["policy"].get("supply", {})
+        return sum(each["there"] for kind, each in supply.items() if kind.startswith("die_model~"))
 
     model = client.function(abs, name="die_model", setup=load, replicas=2)
-    eventually(lambda: len(ready()) == 2, "both replicas are ready")
+    eventually(lambda: len(lines(tmp_path / "loads")) == 2, "both replicas are ready")
     old = pids(group)
     for role in CONTROL:
         os.kill(old[role], signal.SIGKILL)
     eventually(lambda: all(pids(group).get(role, old[role]) != old[role] for role in CONTROL), "new actors")
-    eventually(lambda: len(ready()) == 2, "the Policy has both pins again")
+    eventually(lambda: replicas() == 2, "the Policy has both replicas again")
     assert model(-1).result(WAIT_S) == 1
     assert len(lines(tmp_path / "loads")) == 2
     client.function(abs, name="die_model")
-    eventually(lambda: not ready(), "the pins end")
+    eventually(lambda: len(group.status()["ingress"]["executors"]) == 3, "the replicas have left")
 
 
 def test_a_function_that_ends_its_process_fails_and_its_executor_gets_its_pins_again(

@@ -101,6 +101,9 @@ class Ingress:
     def check_programs(self, missing: Sequence[Program]) -> None:
         """All programs run."""
 
+    def request_releases(self, called: Mapping[str, str]) -> None:
+        self.events.append(called)
+
     def keep_dags(self, names: Sequence[str]) -> None:
         """No DAG expires."""
 

@@ -30,6 +30,7 @@ from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
 
@@ -152,6 +153,8 @@ class Registration:
             message = self._message
             for piece in self._large:
                 self._client.register_piece(piece)
+            if message.replicas:
+                message.owner = nesting.program_of_calls() or self._client.calls.program
             self._client.register_message(message)
             # Another program may have replaced a public function since.
             self._renew_at = time.monotonic() + RENEW_S if message.expires else math.inf

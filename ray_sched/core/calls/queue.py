@@ -278,12 +278,11 @@ class FunctionKey(NamedTuple):
 
 
 class FunctionQueue(CallQueue):
-    """Calls of a function with batches, `setup` or state: see `placement/function_queues.py`."""
+    """Calls of a function with batches or state: see `placement/function_queues.py`."""
 
     def __init__(self, key: FunctionKey) -> None:
         super().__init__(key.kind)
         self.key = key
-        self.has_setup = False
         self._oldest_at: float | None = None
 
     @property

@@ -1,7 +1,7 @@
 """The settings with which a function is registered: its batches, and the replicas that its `setup` has.
 
 The Scheduler stores the settings of functions with a public name. A private function has them in its name,
-which each call and each pin carries. So they need no registry, and outlast every restart.
+which each call and each stored job carries. So they need no registry, and outlast every restart.
 
 The traits of a public function follow from its stored signature, which only our client sends.
 """
@@ -24,7 +24,6 @@ MAX_REPLICAS: Final = 1000
 
 _MARK: Final = "~"
 """A copy of `registry.GENERATED_MARK`. Importing it would make a cycle, through the table of executors."""
-_VERSION: Final = f"{_MARK}v"
 _PRIVATE: Final = re.compile(r"b(\d{1,5})w(\d{1,10})r(\d{1,4})p(\w+)", re.ASCII)
 
 
@@ -34,10 +33,8 @@ class FunctionSettings(NamedTuple):
     batch_wait_s: float = 0.0
     replicas: int = 0
     """The number of replicas; 0 if the function has no `setup`."""
-    version: int = 0
-    """For a public function with `setup`: when its present code was registered, in Unix microseconds."""
     digest: str = ""
-    """The hash of the function's present code."""
+    """For a public function with `setup`: the hash of its latest code."""
     program: str = ""
     """The id of the program to which a private function belongs."""
 
@@ -91,22 +88,6 @@ def settings_in(name: str) -> FunctionSettings:
     return FunctionSettings(
         min(size, MAX_BATCH_SIZE), wait_us / 1e6, min(replicas, MAX_REPLICAS), program=found[4]
     )
-
-
-def pin_name(function: str, settings: FunctionSettings) -> str:
-    """Return the name under which a function with `setup` is pinned.
-
-    Each version has its own name, so that the old version can serve while the new one loads.
-    """
-    return f"{function}{_VERSION}{settings.version}" if settings.version else function
-
-
-def function_of_pin(pin: str) -> str:
-    """Return the function's name in a `pin_name`; "" for the pin of a DAG's function."""
-    function, mark, version = pin.rpartition(_VERSION)
-    if mark and version.isdigit():
-        return function
-    return pin if settings_in(pin).replicas else ""
 
 
 def to_stored(settings: Mapping[str, FunctionSettings]) -> bytes:

@@ -30,6 +30,8 @@ PROGRAM: Final = f"program{GENERATED_MARK}"
 """The beginning of the names under which the source files of programs are stored like functions."""
 LASTING_PROGRAM: Final = f"{PROGRAM}{GENERATED_MARK}"
 """The prefix for source files that functions with a public name need. These files do not expire."""
+RUN: Final = "run"
+"""The name of the variable that says which run of a program has sent a function."""
 
 
 KINDS: Final = "ray_sched/kinds"

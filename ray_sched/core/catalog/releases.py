@@ -67,6 +67,8 @@ class ReleasePhase(enum.Enum):
     READY = "ready"
     BROKEN = "broken"
     """The release could not be loaded."""
+    FAILED = "failed"
+    """A nameless release could not be loaded. The executor takes calls, which try again."""
     WORN = "worn"
     """The executor has reached `max_calls` or `max_memory`, and leaves."""
 
@@ -78,6 +80,11 @@ class ReleaseLoad(NamedTuple):
     functions: tuple[bytes, ...] = ()
     """Serialized `DeployedFunction`s."""
     error: str = ""
+
+    @property
+    def progress(self) -> tuple[ReleasePhase, int]:
+        """What the Policy has to learn at once."""
+        return self.phase, len(self.functions)
 
 
 def table_key(store: str, group: str) -> str:

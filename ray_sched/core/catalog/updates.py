@@ -11,9 +11,11 @@ missing. Each Scheduler process has a random `epoch`, which reveals a restart.
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits
+from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.pins.events import Pin
 
 
@@ -38,6 +40,8 @@ class Update:
     """The traits by function."""
     options: dict[str, bytes] = field(default_factory=dict)
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
+    versions: Mapping[str, FunctionVersions] | None = None
+    """The nameless releases of functions with `setup`; None if the group runs these on any executor."""
 
 
 class Publisher:
@@ -53,6 +57,8 @@ class Publisher:
         """The value for `Update.settings`. The dict is replaced, and never changed in place."""
         self.options: dict[str, bytes] = {}
         """The value for `Update.options`. The dict is replaced, and never changed in place."""
+        self.versions: Mapping[str, FunctionVersions] | None = None
+        """The value for `Update.versions`. The dict is replaced, and never changed in place."""
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}
@@ -88,6 +94,7 @@ class Publisher:
             self.settings,
             traits,
             self.options,
+            self.versions,
         )
 
     def snapshot(self) -> Update:
@@ -105,6 +112,7 @@ class Publisher:
             self.settings,
             traits,
             self.options,
+            self.versions,
         )
 
 

@@ -99,7 +99,7 @@ class Run:
 
 
 class LoadFunction(NamedTuple):
-    """Load the function of a pin, run its `setup` if the pin says so, then report `Loaded`."""
+    """Load the function of a pin, then report `Loaded`."""
 
     pin: internal.PinFunction
 

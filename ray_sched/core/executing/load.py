@@ -75,12 +75,6 @@ class ExecutorLoad:
         """Calls below this depth have no room, because async calls are running."""
         self.is_late = False
         """True if a function takes much longer than usual."""
-        self.loading = ""
-        """The pin whose `setup` runs."""
-        self.setup_us: dict[str, int] = {}
-        """How long each pin with a `setup` took to load. The dict is replaced, and never changed."""
-        self.failed_setups: frozenset[str] = frozenset()
-        """The pins whose `setup` has raised an error."""
         self._run_times: dict[str, _RunTime] = {}
         self._unreported: dict[str, _RunTime] = {}
         self._unreported_s = 0.0
@@ -135,7 +129,7 @@ class ExecutorLoad:
     @property
     def state(self) -> tuple[object, ...]:
         """All that `fill_state` reads. If this is unchanged, so is its result."""
-        return self.waits[:], self.async_depth, self.is_late, self.loading, self.setup_us, self.failed_setups
+        return self.waits[:], self.async_depth, self.is_late
 
     def fill(self, status: internal.ThreadStatus, runs: Callable[[], int], now: float) -> None:
         """Put the load into a status. `runs` returns how many functions run or are ready to run."""
@@ -150,11 +144,7 @@ class ExecutorLoad:
         status.least_depth = self.least_depth
         if self.waits and not status.least_depth:
             status.least_depth, status.takes_any = 1, True
-        status.is_late, status.loading = self.is_late, self.loading
-        for pin, setup_us in self.setup_us.items():
-            status.setup_times.add(
-                function=pin, microseconds=min(setup_us, 2**32 - 1), has_failed=pin in self.failed_setups
-            )
+        status.is_late = self.is_late
 
     def take_runs(self, open_runs: int, now: float) -> bytes:
         """Return a status with the number of runs and the changed run times, and plan the next report."""

@@ -13,7 +13,6 @@ Rules:
 4. A `ReportPins` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the
 place.
 5. An Ingress forms the batches of its calls. This module batches only requests of the original protocol.
-6. A pin with `setup` waits until no function runs, and then comes first. It takes no other pin's place.
 
 A continuation may call the same function again under the same id. So finished calls are not remembered.
 """
@@ -100,8 +99,6 @@ class ExecutorQueue:
         self._limit = limit
         self._pinned: dict[str, bool] = {}
         self._pins: deque[internal.PinFunction] = deque()
-        self._setups: deque[internal.PinFunction] = deque()
-        """The pins with `setup` that wait."""
         self.ready: Final[deque[RunRequest]] = deque()
         """The requests that can run, in order."""
         self._waiting: OrderedDict[Key, _Waiting] = OrderedDict()
@@ -126,7 +123,7 @@ class ExecutorQueue:
     @property
     def has_other_work(self) -> object:
         """True if `next_work` may have something besides the `ready` requests."""
-        return self._pins or self._setups or self._departing
+        return self._pins or self._departing
 
     @property
     def departing(self) -> bool:
@@ -190,9 +187,8 @@ class ExecutorQueue:
                     return []
                 self._departing = True
                 self._leaves_at = now + (0.0 if is_last else self._depart_linger_s)
-                refused: list[Effect] = [AnswerPin(pin, False) for pin in (*self._pins, *self._setups)]
+                refused: list[Effect] = [AnswerPin(pin, False) for pin in self._pins]
                 self._pins.clear()
-                self._setups.clear()
                 self._pinned.clear()
                 return [ReportPins(), *refused]
             case Tick():
@@ -227,8 +223,8 @@ class ExecutorQueue:
 
         Calls that are less deep than `least_depth` stay.
         """
-        if self._pins or self._setups:
-            return LoadFunction((self._pins or self._setups).popleft())
+        if self._pins:
+            return LoadFunction(self._pins.popleft())
         if least_depth:
             deep = next((request for request in self.ready if request.header.depth >= least_depth), None)
             if deep is None:
@@ -345,18 +341,17 @@ class ExecutorQueue:
 
     def _on_pin(self, pin: internal.PinFunction) -> list[Effect]:
         taken = {*self._pinned, *(waiting.name for waiting in self._pins)} - {pin.name}
-        pins = self._setups if pin.has_setup else self._pins
-        full = len(pins) >= MAX_QUEUED_PINS or (0 < self._max_functions <= len(taken) and not pin.has_setup)
+        full = len(self._pins) >= MAX_QUEUED_PINS or 0 < self._max_functions <= len(taken)
         if self._departing or full:
             return [ReportPins(), AnswerPin(pin, False, cb.NO_RESOURCES)]
-        pins.append(pin)
+        self._pins.append(pin)
         return []
 
     def _on_unpin(self, function: str) -> list[Effect]:
         # A scheduler also unpins if the answer to its pin took too long.
-        recalled = [pin for pin in (*self._pins, *self._setups) if pin.name == function]
+        recalled = [pin for pin in self._pins if pin.name == function]
         for pin in recalled:
-            (self._setups if pin.has_setup else self._pins).remove(pin)
+            self._pins.remove(pin)
         if function not in self._pinned and not recalled:
             return [CountDropped("unpin")]
         self._pinned.pop(function, None)

@@ -137,8 +137,6 @@ class RunReports:
             del session.calls[outcome.run]
             if outcome.kind == pb.Outcome.RETURNED:
                 returned.append(call)
-                if outcome.function:
-                    self._executors.on_refused(session.address, outcome.function, now)
             else:
                 self._on_outcome(call, outcome, now)
         if report.missed:

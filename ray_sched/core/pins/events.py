@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from ray_sched.core.catalog.function_settings import NO_TRAITS, Traits, traits_of
 from ray_sched.core.placement.executor import Address
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
-
-SETUP: Final = "ray_sched/setup"
-"""Takes the place of a DAG's name in the pins of functions with `setup`. No DAG can have this name."""
 
 
 class PinRequest(NamedTuple):
@@ -37,18 +34,11 @@ class SendPin(NamedTuple):
     batching: bool
     request: str = ""
     """Id of the request that creates the DAG, for executors of ours."""
-    has_setup: bool = False
 
 
 class SendUnpin(NamedTuple):
     address: Address
     function: str
-
-
-class SendRestart(NamedTuple):
-    """The executor has to end its process when no function runs."""
-
-    address: Address
 
 
 class Forget(NamedTuple):
@@ -67,7 +57,7 @@ class PinsDone(NamedTuple):
     reason: str = ""
 
 
-Effect = SendPin | SendUnpin | SendRestart | Forget | PinsDone
+Effect = SendPin | SendUnpin | Forget | PinsDone
 
 
 def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) -> list[PinRequest]:

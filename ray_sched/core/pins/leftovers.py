@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import ENDED, HELD, LEAVING, LOST, PLACED, WANTED, PinTable, TrackedPin
 from ray_sched.core.placement.executor import Address
@@ -36,8 +35,6 @@ class Leftovers:
         self._executors = executors
         self._placement = placement
         self._settle_s = settle_s
-        self.knows_replicas = True
-        """False after a restart, until the Ingress has said which functions with `setup` are needed."""
 
     def unpin(self, pin: TrackedPin, now: float) -> None:
         """Send the executor an unpin message, unless another DAG holds it there."""
@@ -58,8 +55,6 @@ class Leftovers:
         return True
 
     def on_reported(self, pin: TrackedPin, now: float) -> None:
-        if not self.knows_replicas and function_of_pin(pin.function):
-            return
         for wanted in self._pins.of(WANTED):
             if wanted.function == pin.function and wanted.creation is None:
                 self.keep(wanted, pin.address, now)

@@ -9,9 +9,6 @@ What happens to a pin that is:
   its DAG exists. Lost pins get free executors before new DAGs do.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
-Functions with `setup` have pins, too. The Ingress says how many (`want`). The time-out of such a pin does not
-run while its executor runs a `setup`. A pin that needs a fresh process waits for one (`fresh_processes.py`).
-
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they send
 a status after each pin. If it names the function, they have accepted the pin. If as many pins were rejected
 as functions are missing in statuses, these functions' pins are the rejected ones. Answers and statuses can
@@ -25,8 +22,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from ray_sched.core.pins.events import SETUP, Effect, Pin, PinRequest, PinsDone, parse_answer_name
-from ray_sched.core.pins.fresh_processes import FreshProcesses
+from ray_sched.core.pins.events import Effect, Pin, PinRequest, PinsDone, parse_answer_name
 from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
@@ -46,7 +42,6 @@ from ray_sched.core.pins.states import (
 )
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
-from ray_sched.core.placement.replicas import ReplicasWanted
 from ray_sched.core.placement.scaling import Needed, ToAdd
 from ray_sched.core.policies import Rng
 from ray_sched.core.stats.history import REQUEST, Ring, serving
@@ -56,8 +51,6 @@ REPAIR_DELAY_S: Final = 0.05
 RETRY_S: Final = 1.0
 RETURN_S: Final = 5.0
 """How long pins that find no executor wait for an executor that Ray restarts."""
-RESTART_S: Final = 30.0
-"""How long pins wait for an executor that was asked to restart for them."""
 REPORT_S: Final = 15.0
 """After a restart, how long a function waits for a silent executor that had it, before it is pinned again."""
 
@@ -86,7 +79,6 @@ class Pinning:
         self._pins = PinTable(self.history)
         self._placement = Placement(self._pins, executors, rng, functions_per_executor)
         self._leftovers = Leftovers(self._pins, executors, self._placement, settle_s)
-        self.fresh = FreshProcesses(self._pins, executors, functions_per_executor, self._would_be_lost)
         self._recalled: dict[Address, float] = {}
         """Silent executors that had pins before a restart, and until when pins wait for them."""
         self._rejections = 0
@@ -102,7 +94,6 @@ class Pinning:
         self._returning: dict[Address, float] = {}
         """Executors that Ray restarts, and until when pins wait for them."""
         self._last_tick: float | None = None
-        self._replicas = ReplicasWanted({})
 
     def held(self) -> list[Pin]:
         return [pin.value() for pin in self._pins.of(HELD) if pin.creation is None]
@@ -125,12 +116,6 @@ class Pinning:
         If an executor may hold any number of functions, only new DAGs need an executor. The calls of other
         DAGs can run anywhere.
         """
-        needed = {**self._needed_by_dags()}
-        for (_, kind), number in self._replicas.numbers.items():
-            needed[kind] = max(number, needed.get(kind, 0))
-        return needed
-
-    def _needed_by_dags(self) -> Needed:
         number: Counter[str] = Counter()
         for dag in self._pins.dags() if self._capacity else self._creations:
             for pin in self._pins.of(dag):
@@ -147,22 +132,7 @@ class Pinning:
         return {pin.address for pin in self._pins.of(*PLACED) if self._would_be_lost(pin)}
 
     def _would_be_lost(self, pin: TrackedPin) -> bool:
-        return bool(self._capacity) or pin.dag == SETUP or pin.request.traits.keeps_state
-
-    # --- functions with setup ---
-
-    def want(self, replicas: ReplicasWanted, now: float) -> list[Effect]:
-        """Add and end pins, so that each function has its number of replicas."""
-        self._replicas, missing = replicas, Counter(replicas.numbers)
-        for pin in sorted(self._pins.of(SETUP), key=lambda pin: (pin.state is not HELD, pin.state is WANTED)):
-            missing[pin.function, pin.request.kind] -= 1
-            if missing[pin.function, pin.request.kind] < 0:
-                self._end(pin, now)
-            elif pin.state is SENT and pin.address in replicas.loading:
-                pin.due = max(pin.due, now + self._pin_timeout_s)
-        self._adopt(SETUP, [PinRequest(*key) for key in missing.elements()], now, now)
-        self._leftovers.knows_replicas = True
-        return self._advance(now)
+        return bool(self._capacity) or pin.request.traits.keeps_state
 
     # --- DAGs ---
 
@@ -179,7 +149,7 @@ class Pinning:
         """Return whether a creation waits for executors that may start."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
-        return any(pin.refused or (pin.state is WANTED and not self.to_add[pin.request.kind]) for pin in pins)
+        return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
         """Give up a creation that no client waits for any more."""
@@ -207,7 +177,7 @@ class Pinning:
 
         Pins then wait for `reconcile`.
         """
-        self._knows_dags = self._leftovers.knows_replicas = False
+        self._knows_dags = False
         for address, function in sent:
             self._pins.add_lost(address, function, now)
             self._recalled[address] = now + REPORT_S
@@ -229,19 +199,18 @@ class Pinning:
                 self._release(dag, now)
         for dag, requests in dags.items():
             if dag not in changing and not self._pins.of(dag):
-                self._adopt(dag, requests, now, now + RETRY_S)
+                self._adopt(dag, requests, now)
         self._knows_dags = True
         self._leftovers.review(now)
         return self._advance(now)
 
-    def _adopt(self, dag: str, requests: list[PinRequest], now: float, due: float) -> None:
+    def _adopt(self, dag: str, requests: list[PinRequest], now: float) -> None:
         """Add an existing DAG. It keeps the functions that executors report; the others are pinned."""
         for request in requests:
-            pin = TrackedPin(dag, request, due=due)
+            pin = TrackedPin(dag, request, due=now + RETRY_S)
             self._pins.add(pin)
             for executor in self._executors.functions.get(request.function, ()):
-                is_able = dag != SETUP or executor.kind == request.kind
-                if is_able and self._leftovers.keep(pin, executor.address, now):
+                if self._leftovers.keep(pin, executor.address, now):
                     break
 
     def _release(self, dag: str, now: float) -> None:
@@ -253,12 +222,8 @@ class Pinning:
 
     # --- what executors and Ray answer ---
 
-    def on_answer(self, success: bool, name: str, now: float, *, is_refused: bool = False) -> list[Effect]:
-        """Process an executor's answer to a pin.
-
-        `name` is `ip:tid/function` if the executor names itself. A pin that `is_refused` needs a fresh
-        process.
-        """
+    def on_answer(self, success: bool, name: str, now: float) -> list[Effect]:
+        """Process an executor's answer to a pin. `name` is `ip:tid/function` if the executor names itself."""
         address, function = parse_answer_name(name)
         if address is None:
             self._rejections += not success
@@ -277,10 +242,6 @@ class Pinning:
                 self._leftovers.on_accepted(address, function, now)
         elif success:
             self._accepted(pin, now)
-        elif is_refused:
-            pin.refused |= {address}
-            self._replace(pin, now)
-            self._pins.move(pin, ENDED, now, "has run a setup with other modules")
         else:
             pin.rejected = True
             self._replace(pin, now)
@@ -298,8 +259,6 @@ class Pinning:
             if self._pins.is_ours(pin.address):  # else a status has named the function
                 self._executors.pinned(pin.address, pin.function, now, named=True)
             self._pins.move(pin, HELD, now, "accepted it")
-            if self._would_be_lost(pin):
-                self.fresh.on_accepted(pin.address, now)
 
     def _find_rejected(self, now: float) -> None:
         missing = [pin for pin in self._await_statuses() if pin.missing]
@@ -335,14 +294,9 @@ class Pinning:
 
     def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
         """Handle an executor that has left, died, or is silent. `returns` is true if Ray restarts it."""
-        if self.fresh.on_gone(address, now):
-            self._returning[address] = now + RESTART_S
-        elif returns:
+        if returns:
             self._returning.setdefault(address, now + RETURN_S)
         self._recalled.pop(address, None)
-        # The Ingress may have sent these refusals before it knew that the executor had ended.
-        refused = [each for each in self._replicas.refused if address not in each.by]
-        self._replicas = self._replicas._replace(refused=tuple(refused))
         self._pins.named.discard(address)
         for pin in self._pins.of(address):
             pin.reported = False
@@ -402,11 +356,10 @@ class Pinning:
         """
         self._find_rejected(now)
         if self._knows_dags:
-            self.fresh.decide(self._replicas, self._returning, now)
             too_large = {dag for dag in self._creations if not self._may_begin(dag)}
             order = sorted(
                 self._pins.of(WANTED),
-                key=lambda pin: (not pin.goes_first, pin.creation is not None, not pin.request.batching),
+                key=lambda pin: (pin.creation is not None, not pin.request.batching),
             )
             for pin in order:
                 if pin.state is WANTED and now >= pin.due and pin.dag not in too_large:
@@ -433,14 +386,7 @@ class Pinning:
         """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
         if pin.creation is None and self._may_be_reported(pin.function, now):
             return
-        if (pin.refused or pin.goes_first) and (self.fresh.ending(now) or self._returning):
-            pin.tried = frozenset()
-            return
-        if pin.dag == SETUP:
-            executor = self._placement.choose_for_setup(pin, self._replicas.busy, self._returning)
-            self._pins.named.update(() if executor is None else (executor.address,))
-        else:
-            executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
+        executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
         if executor is not None:
             if not self._await_statuses():
                 self._rejections = 0
@@ -450,13 +396,11 @@ class Pinning:
             self._pins.move(pin, SENT, now, "is asked", executor.address)
         elif self._may_come_free(pin):
             return
-        elif pin.refused and not pin.rejected:
-            pin.tried, pin.due = frozenset(), now + RETRY_S
         elif pin.creation and (pin.rejected or self.to_add[pin.request.kind]):
             self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
         else:
             # A new DAG looks again at each event: an executor may have started.
-            due = now if pin.creation or (pin.dag == SETUP and not pin.tried) else now + RETRY_S
+            due = now if pin.creation else now + RETRY_S
             pin.tried, pin.rejected, pin.due = frozenset(), False, due
 
     def _may_be_reported(self, function: str, now: float) -> bool:
@@ -477,7 +421,7 @@ class Pinning:
 
     def _owed(self, kind: str) -> int:
         lost = [pin for pin in self._pins.of(WANTED) if not pin.creation and pin.request.kind == kind]
-        return sum(pin.dag != SETUP for pin in lost) if self._capacity else 0
+        return len(lost) if self._capacity else 0
 
     # --- how it ends ---
 

@@ -9,16 +9,13 @@
   others come first.
 - An original executor that holds several functions ends if one of them takes batches. So such a function gets
   an original executor for itself.
-- A function with `setup` goes to the one of our executors that has the fewest such functions, to an idle one
-  if possible. It needs no room: the limit of pins is for the functions of DAGs.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
-from ray_sched.core.pins.events import SETUP
 from ray_sched.core.pins.states import CANCELLED, LEAVING, LOST, NOWHERE, PLACED, SENT, PinTable, TrackedPin
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -53,33 +50,10 @@ class Placement:
         best = [executor for executor, load in zip(candidates, loads, strict=True) if load == least]
         return best[int(self._rng.random() * len(best))]
 
-    def choose_for_setup(
-        self, pin: TrackedPin, busy: Collection[Address], returning: Collection[Address]
-    ) -> Executor | None:
-        """Return an executor for a function with `setup`.
-
-        Return None if there is none, or if it is better to wait for one that is `returning`.
-        """
-        ranks = {
-            executor: (self._setups_at(address), address in busy, len(executor.functions))
-            for address, executor in self._executors.executors.items()
-            if executor.takes_runs
-            and executor.kind == pin.request.kind
-            and not executor.suspected
-            and address not in pin.tried
-            and not any(p.function == pin.function and p.state is not LOST for p in self._pins.of(address))
-        }
-        least = min([rank[0] for rank in ranks.values()], default=0)
-        there = [e for e, rank in ranks.items() if rank[0] == least and e.address not in returning]
-        return min(there, key=ranks.__getitem__, default=None)
-
-    def _setups_at(self, address: Address) -> int:
-        return sum(pin.dag == SETUP for pin in self._placed(address))
-
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""
         placed = self._placed(address)
-        has_room = pin.dag == SETUP or not self._capacity or len(placed) < self._capacity
+        has_room = not self._capacity or len(placed) < self._capacity
         return has_room and not _conflicts(pin, placed)
 
     def has_room_for_all(self, pin: TrackedPin) -> bool:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from ray_sched.core.pins.events import SETUP, Effect, Forget, Pin, PinRequest, SendPin, SendUnpin
+from ray_sched.core.pins.events import Effect, Forget, Pin, PinRequest, SendPin, SendUnpin
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
@@ -66,10 +66,6 @@ class TrackedPin:
     """Executors that this pin, or one that it replaces, was meant for."""
     rejected: bool = False
     """True if a `tried` executor rejected the pin or did not answer. Then more executors may not help."""
-    refused: frozenset[Address] = frozenset()
-    """The executors whose present process cannot load the function: see `fresh_processes.py`."""
-    goes_first: bool = False
-    """True if a `refused` process has ended. This pin gets the next process before the pins that it held."""
 
     # The fields below are about the executor. A pin that replaces this one does not copy them.
     state: PinState = field(default=WANTED, init=False)
@@ -110,7 +106,7 @@ class PinTable:
         return [pin for group in groups for pin in self._groups.get(group, ())]
 
     def dags(self) -> list[str]:
-        return [group for group in self._groups if isinstance(group, str) and group != SETUP]
+        return [group for group in self._groups if isinstance(group, str)]
 
     def add(self, pin: TrackedPin) -> None:
         for group in _groups_of(pin):
@@ -151,7 +147,7 @@ class PinTable:
     def _notify_executor(self, pin: TrackedPin, before: PinState, now: float) -> None:
         if pin.state is SENT:
             request = pin.creation.request if pin.creation and self.is_ours(pin.address) else ""
-            self.emit(SendPin(pin.address, pin.function, pin.request.batching, request, pin.dag == SETUP))
+            self.emit(SendPin(pin.address, pin.function, pin.request.batching, request))
         elif pin.state in (CANCELLED, LEAVING) and not self._is_held_for_another(pin):
             pin.unpins += 1
             self._trace(pin, now, "was sent an unpin of {0}")

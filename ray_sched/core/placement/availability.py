@@ -77,8 +77,6 @@ class Availability:
         """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.run_us: dict[str, int] = {}
         """Usual run time of each function, in microseconds."""
-        self.setup_us: dict[str, int] = {}
-        """How long each pin with a `setup` took to load."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
         self._recent_calls: deque[dict[Executor, int]] = deque(defaultdict(int) for _ in range(PERIODS))
         """Calls that each executor was sent, by period. The last period is the current one."""
@@ -118,10 +116,7 @@ class Availability:
             self.reporting[executor.kind].add(executor)
             executor.reports = True
         executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
-        executor.is_late, executor.utilization, executor.loading = status.is_late, status.busy, status.loading
-        if executor.setups:
-            executor.set_up = frozenset(each.function for each in status.setup_times if not each.has_failed)
-            self.setup_us.update({each.function: each.microseconds for each in status.setup_times})
+        executor.is_late, executor.utilization = status.is_late, status.busy
         self.on_runs(executor, status, in_flight, now)
         self._update_room(executor)
 
@@ -214,7 +209,7 @@ class Availability:
         self.reporting[executor.kind].discard(executor)
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
-        executor.loading, executor.takes_any = "", False
+        executor.takes_any = False
         executor.runs.clear()
         self._update_room(executor)
 

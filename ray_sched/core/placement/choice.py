@@ -2,8 +2,7 @@
 
 Our executors get a call if they have room (`availability.py`): first the one that ran the function last if it
 is idle, then an idle one that has the function's code or the data, then the one that the policy picks
-(`policies/`). A chain runs on one executor. An executor that keeps a function with `setup` ready gets other
-calls only if no other one is idle.
+(`policies/`). A chain runs on one executor.
 
 Original executors get one-shot calls one at a time. For their DAGs see `original_executors.py`.
 """
@@ -43,7 +42,7 @@ class Choice:
         """Return the executor for a call; None if it has to wait."""
         has_places = request.references or (takes_originals and header.fields.locations)
         last = self._last_executors.get(header.name)
-        is_idle = last and last.has_room and last.kind == kind and not (last.left_us or last.setups)
+        is_idle = last and last.has_room and last.kind == kind and not last.left_us
         if is_idle and self._prefers_code and not has_places:
             return last  # it has the code
         room, free = self._table.room[kind], self._table.free[kind]
@@ -52,11 +51,7 @@ class Choice:
             if near is not None:
                 return near
         if room.available.items:
-            picked = self._pick_with_room(room, request, header.name)
-            if picked.setups:
-                others = room.by_ip[picked.ip].items if request.references else room.available.items
-                return next((each for each in others if not each.setups and not each.left_us), picked)
-            return picked
+            return self._pick_with_room(room, request, header.name)
         executor = self._policy.pick(free, request, self._table, self._rng)
         if executor is not None and executor.suspected:  # the policy also picks overloaded ones at random
             executor = any_reachable(free, self._rng)
@@ -91,9 +86,9 @@ class Choice:
         return max(1, min(share, most_us // run_us, MAX_ITEMS))
 
     def least_busy(self, name: str, candidates: Iterable[Executor]) -> Executor | None:
-        """Return the executor for a function with batches or `setup`."""
+        """Return the executor for a function with batches or state."""
         last = self._last_executors.get(name)
-        return min(candidates, key=lambda each: (each.left_us, each.setups, each is not last), default=None)
+        return min(candidates, key=lambda each: (each.left_us, each is not last), default=None)
 
     def by_policy(self, request: Request, candidates: Iterable[Executor]) -> Executor | None:
         """Return the executor that the policy picks among a few."""

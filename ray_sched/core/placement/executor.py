@@ -56,10 +56,6 @@ class Executor:
 
     functions: set[str] = field(default_factory=set)
     """The functions that the executor holds."""
-    setups: int = 0
-    """How many of the `functions` have a `setup`."""
-    set_up: frozenset[str] = frozenset()
-    """The pins whose `setup` has succeeded, according to the last status."""
     listed: list[str] | None = None
     """`functions` in the order of the last status, which is fast to compare; None if they differ."""
     unconfirmed: dict[str, float] = field(default_factory=dict)
@@ -115,8 +111,6 @@ class Executor:
     left_us: int = 0
     batch_runs: int = 0
     """How many of `runs` have to end until the executor has no batch any more."""
-    loading: str = ""
-    """The pin whose `setup` the executor is running."""
     others: int = 0
     """The number of unfinished runs from other schedulers."""
     least_depth: int = 0

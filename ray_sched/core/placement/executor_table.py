@@ -19,10 +19,9 @@ before it, use different connections and can overtake each other.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ray_sched.config import Config
-from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
@@ -57,10 +56,6 @@ class ExecutorTable(Availability):
         self._replaced: dict[Address, int] = {}
         """The last process of each restarted executor that has ended."""
         self._checked_at = math.inf
-        self.setup_deaths: dict[str, int] = {}
-        """By pin: how many executors in a row have ended while they ran its `setup`."""
-        self.refusals: dict[str, dict[Executor, float]] = {}
-        """By function: the executors whose process cannot run it, and when each has last said so."""
 
     # --- statuses ---
 
@@ -274,16 +269,12 @@ class ExecutorTable(Availability):
 
     def _add_function(self, executor: Executor, function: str) -> None:
         executor.functions.add(function)
-        if function_of_pin(function):
-            executor.setups += 1
-            self.setup_deaths.pop(function, None)
         executor.listed = None
         self.functions.setdefault(function, ExecutorPool()).add(executor)
         self._update_free(executor)
         self._spare_only_holder(function)
 
     def _remove_function(self, executor: Executor, function: str) -> None:
-        executor.setups -= function in executor.functions and bool(function_of_pin(function))
         executor.functions.discard(function)
         executor.listed = None
         executor.unconfirmed.pop(function, None)
@@ -294,24 +285,6 @@ class ExecutorTable(Availability):
             if not pool:
                 del self.functions[function]
         self._spare_only_holder(function)
-
-    def keep_setups(self, pins: Container[str]) -> None:
-        """Forget the load times and the deaths of all pins except these."""
-        self.setup_us = {pin: each for pin, each in self.setup_us.items() if pin in pins}
-        self.setup_deaths = {pin: each for pin, each in self.setup_deaths.items() if pin in pins}
-
-    def on_refused(self, address: Address, function: str, now: float) -> None:
-        """Note that an executor has returned a call, because its function needs another process."""
-        if (executor := self.executors.get(address)) is not None:
-            self.refusals.setdefault(function, {})[executor] = now
-
-    def forget_refusals(self, before: float) -> None:
-        """Forget the refusals from before this time, because the function may have other code by now."""
-        recent = {
-            function: {executor: at for executor, at in each.items() if at >= before}
-            for function, each in self.refusals.items()
-        }
-        self.refusals = {function: each for function, each in recent.items() if each}
 
     def _spare_only_holder(self, function: str) -> None:
         """End the back-off of an executor that has become the only one that holds the function."""
@@ -350,10 +323,6 @@ class ExecutorTable(Availability):
         """
         executor = self.executors.get(address)
         if executor is not None:
-            if pin := executor.loading:
-                self.setup_deaths[pin] = self.setup_deaths.get(pin, 0) + 1
-            for refusing in self.refusals.values():
-                refusing.pop(executor, None)
             for function in list(executor.functions):
                 self._remove_function(executor, function)
             self._set_free(executor, False)

@@ -1,39 +1,34 @@
-"""Decides when and where the calls of a function with batches, `setup` or state are sent.
+"""Decides when and where the calls of a function with batches or state are sent.
 
-Such a function has queues of its own. So its calls delay no others while it loads, while a batch fills, or
-while its executors are busy.
+Such a function has queues of its own. So its calls delay no others while a batch fills, or while its
+executors are busy.
 
 1. A batch has the calls that wait when an executor gets room, in the order of the queue. They may be of any
    clients, but have one depth, one time limit and one consistency.
 2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
 3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
-4. A function with `setup` goes only to executors that have it ready (`replicas.py`).
-5. In a DAG, a function that keeps state goes only to executors on which it is pinned.
-6. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
-7. A function that an executor has refused gets such a queue, too, and goes to the other executors.
+4. In a DAG, a function that keeps state goes only to executors on which it is pinned.
+5. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
 from ray_sched.core.catalog.function_settings import Traits, traits_of
+from ray_sched.core.catalog.known_functions import KnownFunctions
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.replicas import MAX_DEATHS, Refusal, Replicas, ReplicasWanted
 from ray_sched.core.policies import Request
-from ray_sched.errors import NoResourcesError
 
 MAX_BATCH_BYTES: Final = 1 << 24
 """The most bytes of arguments in one batch. A single call may be larger."""
-REFUSAL_S: Final = 10.0
-"""After this time, an executor again gets the calls of a function that it has refused."""
 
 
 class Taken(NamedTuple):
@@ -41,7 +36,6 @@ class Taken(NamedTuple):
 
     calls: list[Call]
     executor: Executor
-    pin: str
     is_batch: bool
 
 
@@ -66,7 +60,7 @@ class FunctionQueues:
         preferred: Callable[[Call], Address | None],
         request_of: Callable[[Call], Request],
     ) -> None:
-        self.replicas = Replicas(executors)
+        self.known = KnownFunctions()
         self.due_at = math.inf
         """When the next batch has waited for long enough."""
         self._waiting = waiting
@@ -84,8 +78,8 @@ class FunctionQueues:
 
     def has_settings(self, function: str) -> bool:
         """Return whether a function has batches or `setup`, or is deployed."""
-        settings = self.replicas.settings_of(function)
-        return bool(settings.batch_size or settings.replicas) or self.replicas.is_deployed(function)
+        settings = self.known.settings_of(function)
+        return bool(settings.batch_size or settings.replicas) or self.known.is_deployed(function)
 
     def needs_steps(self, functions: Iterable[str]) -> bool:
         """Return whether a chain has a function with its own queue, so that no executor can run all of it."""
@@ -93,9 +87,9 @@ class FunctionQueues:
 
     def has_queue(self, target: Target) -> bool:
         """Return whether the calls of a function wait in a queue of their own."""
-        settings = self.replicas.settings_of(target.name)
+        batch_size = self.known.settings_of(target.name).batch_size
         is_pinned = target.is_step and self._keeps_state(target.name)
-        return bool(settings.batch_size or settings.replicas or target.is_batching or is_pinned)
+        return bool(batch_size or target.is_batching or is_pinned)
 
     def _keeps_state(self, function: str) -> bool:
         return traits_of(function, self._traits).keeps_state
@@ -105,77 +99,62 @@ class FunctionQueues:
         pinned = self._executors.functions.get(queue.key.function, ())
         return [each for each in pinned if each.takes_runs and each.kind == queue.kind]
 
-    def queue_for(self, call: Call, kind: str, now: float) -> FunctionQueue:
-        """Return the queue of a call whose function has its own, or was refused by an executor."""
+    def queue_for(self, call: Call, kind: str) -> FunctionQueue:
+        """Return the queue of a call whose function has its own."""
         header = call.header
-        settings, is_batching = self.replicas.settings_of(header.name), header.target.is_batching
-        is_pinned = header.is_step and not settings.replicas and self._keeps_state(header.name)
-        if settings.replicas:
-            self.replicas.on_call(header.name, kind, now)
+        settings, is_batching = self.known.settings_of(header.name), header.target.is_batching
+        is_pinned = header.is_step and self._keeps_state(header.name)
         key = FunctionKey(header.name, kind, is_pinned)
         if settings.batch_size or is_batching:
             is_alone = bool(call.failures or header.fields.repetition)
             limit_ms, consistency = header.options.time_limit_ms, header.fields.consistency
             key = FunctionKey(header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency)
-        queue = self._waiting.by_function.get(key) or FunctionQueue(key)
-        queue.has_setup = bool(settings.replicas)
-        return queue
+        return self._waiting.by_function.get(key) or FunctionQueue(key)
 
     def take(self, other: Call | None, now: float) -> Taken | None:
         """Take the calls whose turn it is. `other` is the call that would be sent otherwise."""
         self.due_at, queues = math.inf, self._waiting.by_function
-        found: tuple[tuple[int, int], FunctionQueue, Executor, str] | None = None
+        found: tuple[tuple[int, int], FunctionQueue, Executor] | None = None
         for queue in queues.values():
             rank = _rank(queue.first())
             if (found is None or rank > found[0]) and (place := self._place_for(queue, now)) is not None:
-                found = rank, queue, *place
+                found = rank, queue, place
         if found is None or (other is not None and self._passed < _turns_before(found[0], _rank(other))):
             self._passed += other is not None
             return None
-        _, queue, executor, pin = found
+        _, queue, executor = found
         self._passed = 0
         queues[queue.key] = queues.pop(queue.key)  # the others come next
-        if pin:
-            self.replicas.on_sent(queue.key.function, queue.kind, now)
         if size := self._size_of(queue):
-            return Taken(self._take_batch(queue, size), executor, pin, True)
+            return Taken(self._take_batch(queue, size), executor, True)
         most = self._choice.share_of(executor, self._executors.usual_us(queue.key.function), queue.count)
-        return Taken(self._waiting.take(queue, queue.first(), most), executor, pin, False)
+        return Taken(self._waiting.take(queue, queue.first(), most), executor, False)
 
     def _size_of(self, queue: FunctionQueue) -> int:
         """Return the size of a full batch; 0 if the function takes no batches."""
-        size = self.replicas.settings_of(queue.key.function).batch_size
+        size = self.known.settings_of(queue.key.function).batch_size
         size = size or (self._size_in_dags if queue.key.is_batching else 0)
         return min(size, 1) if queue.key.is_alone else size
 
-    def _place_for(self, queue: FunctionQueue, now: float) -> tuple[Executor, str] | None:
-        """Return the executor that may get calls of a queue now, and the pin that they need."""
-        name, kind, table = queue.key.function, queue.kind, self._executors
-        settings, is_small = self.replicas.settings_of(name), queue.count < self._size_of(queue)
+    def _place_for(self, queue: FunctionQueue, now: float) -> Executor | None:
+        """Return the executor that may get calls of a queue now."""
+        name, table = queue.key.function, self._executors
+        settings, is_small = self.known.settings_of(name), queue.count < self._size_of(queue)
         if is_small and settings.batch_wait_s and now < (due_at := queue.oldest_at + settings.batch_wait_s):
             self.due_at = min(self.due_at, due_at)
             return None
-        pin, candidates = self.replicas.ready(name, kind) if settings.replicas else ("", self._others(queue))
-        refusing = table.refusals.get(name, ())
         able = [
             each
-            for each in candidates
+            for each in self._candidates(queue)
             if (
                 each.has_room
                 or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
             )
             and not (is_small and each.batch_runs)
-            and each not in refusing
         ]
-        able = [each for each in able if not each.takes_any] or able
-        if (executor := self._choose(queue, able)) is None:
-            return None
-        if pin and all(each is executor or each.runs for each in candidates):
-            self.replicas.on_all_busy(name, kind, now)
-        return executor, pin
+        return self._choose(queue, [each for each in able if not each.takes_any] or able)
 
-    def _others(self, queue: FunctionQueue) -> list[Executor]:
-        """Return the candidates for a function without `setup`."""
+    def _candidates(self, queue: FunctionQueue) -> list[Executor]:
         if queue.key.is_pinned:
             return self.holders(queue)
         kind, table = queue.kind, self._executors
@@ -206,45 +185,6 @@ class FunctionQueues:
                 break
             calls += self._waiting.take(queue, call, 1)
         return calls
-
-    # --- at each heartbeat ---
-
-    def wanted(self, now: float) -> ReplicasWanted | None:
-        """Return the pins that functions with `setup` need, and the refusals: see `Replicas.wanted`."""
-        # the function may have got a `setup` since its calls came
-        for queue in self._waiting.by_function.values():
-            if self.replicas.settings_of(queue.key.function).replicas:
-                self.replicas.on_call(queue.key.function, queue.kind, now)
-        wanted = self.replicas.wanted(
-            lambda name, kind: self._waiting.number.get((False, name, kind), 0), now
-        )
-        refused = tuple(self._refusals())
-        self._executors.forget_refusals(now - REFUSAL_S)
-        return (wanted or ReplicasWanted({}))._replace(refused=refused) if refused else wanted
-
-    def _refusals(self) -> Iterator[Refusal]:
-        table = self._executors
-        for key, queue in self._waiting.by_function.items():
-            able = self.holders(queue) if key.is_pinned else table.reporting[key.kind].items
-            by = frozenset(each.address for each in able if each in table.refusals.get(key.function, ()))
-            has_other_holders = key.is_pinned and len(by) < len(able)
-            if by and not queue.has_setup and not has_other_holders:
-                yield Refusal(key.function, key.kind, by, is_pinned=key.is_pinned)
-
-    def take_hopeless(self) -> Iterator[tuple[Call, NoResourcesError]]:
-        """Take the calls of functions whose `setup` ends its executors."""
-        queues = [*self._waiting.by_function.values()]
-        hopeless = {each.key[:2] for each in queues if self.replicas.take_hopeless(*each.key[:2])}
-        for queue in [each for each in queues if each.key[:2] in hopeless]:
-            error = NoResourcesError(
-                f"the setup of {queue.key.function!r} has ended {MAX_DEATHS} or more executors in a row: it "
-                "crashes, needs more memory, or takes longer than executor.load_timeout_s"
-            )
-            yield from ((call, error) for call in self._take_all(queue))
-
-    def _take_all(self, queue: FunctionQueue) -> Iterable[Call]:
-        while queue.count:
-            yield from self._waiting.take(queue, queue.first(), 1)
 
 
 def _rank(call: Call) -> tuple[int, int]:

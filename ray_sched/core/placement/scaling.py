@@ -8,7 +8,7 @@
    Those on the node that has been idle for longest leave first, because Ray can only remove a node without
    executors.
 4. While another kind has no executor for lack of room, idle executors leave before the idle time is over.
-5. An app's calls are often short, and few of them wait. So it also gets executors by how busy they are.
+5. A release's calls are often short, and few of them wait. So it also gets executors by how busy they are.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.placement.availability import LONG_US, Availability
 from ray_sched.core.placement.executor import Executor
-from ray_sched.wire.kinds import CPU, is_release
+from ray_sched.wire.kinds import CPU, is_nameless, is_release
 
 WORTH_US: Final = LONG_US
 """The amount of work for which it is worth starting an executor."""
@@ -51,11 +51,11 @@ def needed_by_calls(
 ) -> Needed:
     """Return how many executors the waiting and running calls can use."""
     parts = defaultdict[str, float](float)
-    with_setup = {key.function for key, queue in waiting.by_function.items() if queue.has_setup}
     for (is_dag, name, kind), number in waiting.number.items():
         if not is_dag:
-            # Until a function with `setup` has run, its calls wait for a load and not for more executors.
-            parts[kind] += number * _part(table.run_us.get(name, 0 if name in with_setup else LONG_US))
+            # The first calls of a function with `setup` wait for its load, and not for more executors.
+            is_loading = is_nameless(kind) and not any(each.is_late for each in table.reporting[kind])
+            parts[kind] += number * _part(table.run_us.get(name, 0 if is_loading else LONG_US))
         elif name in plans:
             parts[kind] += number * _part(sum(table.run_us.get(each, LONG_US) for each in plans[name].names))
     needed = {}

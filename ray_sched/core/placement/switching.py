@@ -1,29 +1,28 @@
 """Move waiting calls to the release that serves their function.
 
 A release is a kind of executor, so it has queues of its own. But a waiting call names a function, not a
-release. When a function is deployed, gets another release or is removed, its waiting calls change queues.
+release. When a function gets a release, gets another one or loses it, its waiting calls change queues.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import WaitingCalls
+from ray_sched.core.catalog.known_functions import NO_RELEASE, KnownFunctions
 from ray_sched.core.placement.availability import Availability
-from ray_sched.wire.kinds import is_release
+from ray_sched.wire.kinds import is_release, parts_of
 
 
-def take_misplaced(waiting: WaitingCalls, kinds: Mapping[str, str]) -> list[Call]:
-    """Empty the queues with calls that belong elsewhere, and return their calls in order.
+def without_release(waiting: WaitingCalls) -> dict[str, str]:
+    """Return the functions whose calls wait until they have a nameless release, and a kind for each."""
+    return {name: parts_of(kind)[1] for _, name, kind in waiting.number if parts_of(kind)[0] == NO_RELEASE}
 
-    `kinds` has the kind of executor of each function that has one.
-    """
-    outdated = set()
-    for is_dag, name, kind in waiting.number:
-        wanted = kinds.get(name, "")
-        if not is_dag and wanted != kind and (is_release(kind) or is_release(wanted)):
-            outdated.add(kind)
+
+def take_misplaced(waiting: WaitingCalls, known: KnownFunctions) -> list[Call]:
+    """Empty the queues with calls that belong elsewhere, and return their calls in order."""
+    outdated = {
+        kind for is_dag, name, kind in waiting.number if not is_dag and known.is_misplaced(name, kind)
+    }
     calls: list[Call] = []
     for queue in waiting.queues:
         while queue.kind in outdated and queue.count:
@@ -31,12 +30,12 @@ def take_misplaced(waiting: WaitingCalls, kinds: Mapping[str, str]) -> list[Call
     return calls
 
 
-def forget_ended(waiting: WaitingCalls, executors: Availability, kinds: Mapping[str, str]) -> list[str]:
+def forget_ended(waiting: WaitingCalls, executors: Availability, known: KnownFunctions) -> list[str]:
     """Remove the queues and pools of releases that have ended, and return their kinds."""
     unused = [
         kind
         for kind in sorted({*waiting.lanes, *executors.reporting})
-        if is_release(kind) and not executors.reporting.get(kind) and kind not in kinds.values()
+        if is_release(kind) and not executors.reporting.get(kind) and kind not in known.kinds.values()
     ]
     ended = [kind for kind in unused if not any(key[2] == kind for key in waiting.number)]
     for kind in ended:

@@ -5,7 +5,8 @@ callable, or a tuple `(cls, args)`: then the executor creates `cls(library, *arg
 `run`. This object keeps its state from call to call. So does a function of an original client. Other
 functions start each call with fresh objects: see `fresh_functions.py`.
 
-A function with `setup` is kept under the name of its pin, with all its state, and is never loaded again.
+A function with `setup` keeps its state, too. It usually has executors of its own (`nameless_release.py`).
+Elsewhere, its first call runs the `setup`.
 """
 
 from __future__ import annotations
@@ -14,20 +15,19 @@ import gc
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Any, Final
 
 from ray_sched.code import sources
-from ray_sched.code.function_code import RUN, UNAVAILABLE
+from ray_sched.code.function_code import UNAVAILABLE
 from ray_sched.code.served import Served
 from ray_sched.code.source_lines import with_lines
-from ray_sched.core.catalog.function_settings import function_of_pin
-from ray_sched.core.catalog.registry import is_private
+from ray_sched.core.catalog.function_settings import NO_SETTINGS
+from ray_sched.core.catalog.registry import RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
-from ray_sched.executor.code.module_variables import Kept
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
 from ray_sched.executor.run.calling import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
@@ -80,16 +80,10 @@ class _Loaded:
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
-    kept: Kept = field(default_factory=dict)
-    is_object: bool = False
-    """Whether it was registered as a class, so that it has state."""
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
     """The function's types, by whether a DAG gives it batches. The first HTTP call makes them."""
-
-
-_NOT_LOADED: Final = _Loaded(b"", None, None)
 
 
 class Functions:
@@ -122,12 +116,10 @@ class Functions:
         """The latest functions for which there was no room."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
-        self._versions: dict[str, str] = {}
-        """By function: the pin whose `setup` has claimed modules. The next version needs another process."""
+        self._key_in_release: Callable[[str], str] | None = None
+        """In a nameless release: returns the store key of a function's code."""
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code, on the monotonic clock."""
-        self._setup_since: float | None = None
-        """When the running `setup` began. Other functions may be loaded while it runs."""
 
     def names(self) -> list[str]:
         """Return the functions that were loaded from the store."""
@@ -135,12 +127,9 @@ class Functions:
         return [*pinned, *self._others.copy()]
 
     def is_stale(self, name: str, body: bytes) -> bool:
-        """Return whether the function is loaded with a different body.
-
-        A function with `setup` is never stale, because each of its bodies has its own pin.
-        """
+        """Return whether the function is loaded with a different body."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return loaded is not None and loaded.body != body and not function_of_pin(name)
+        return loaded is not None and loaded.body != body
 
     def get(self, name: str, code: int = 0, body: bytes = b"") -> Callable[..., Any]:
         """Return the function, and switch the process to its program.
@@ -155,7 +144,9 @@ class Functions:
                 if body and is_private(name)
                 else self._renewed(name, loaded, code)
             )
-            if name in self._pinned:
+            if self._key_in_release is not None:
+                self._add_to_release(name, loaded)
+            elif name in self._pinned:
                 self._pinned[name] = loaded
             else:
                 self._keep(name, loaded)
@@ -165,8 +156,6 @@ class Functions:
             self._others.move_to_end(name)
         if self._programs is not None:
             self._programs.enter(loaded.program, loaded.variables)
-        if loaded.kept and loaded.program is not None:
-            loaded.program.variables.put_back(loaded.kept)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
         if loaded.classes:
@@ -175,33 +164,25 @@ class Functions:
         assert loaded.call is not None
         return loaded.call
 
-    @property
-    def may_refuse(self) -> bool:
-        """Whether a `setup` has claimed modules: see `program_modules.py`."""
-        return bool(self._versions)
+    def keep_for_good(self, key_of: Callable[[str], str]) -> None:
+        """Read each function from the store key that `key_of` returns. No registration replaces it."""
+        self._key_in_release = key_of
 
-    def refuses_call(self, name: str, code: int, body: bytes) -> bool:
-        """Return whether a call needs another process (see `refuses`). It takes the arguments of `get`."""
-        loaded = self._pinned.get(name) or self._others.get(name)
-        if loaded is not None and loaded.call is not None and loaded.code >= code:
-            return False
-        return self.refuses(name, body if is_private(name) else b"")
+    def _add_to_release(self, name: str, new: _Loaded) -> None:
+        if (served := served_of(new.call)) is not None:
+            for other in self._pinned.values():
+                served.shares_setup(served_of(other.call))
+        self._pinned[name] = replace(new, code=LAST_CODE)
 
-    def refuses(self, name: str, body: bytes = b"") -> bool:
-        """Return whether the present code of a function, or of a pin, needs another process."""
-        if self._programs is None or not self.may_refuse:
+    def is_set_up(self, name: str) -> bool:
+        """Return whether a function of the release is loaded, and its `setup` has succeeded."""
+        if (loaded := self._pinned.get(name)) is None:
             return False
-        function = function_of_pin(name)
-        if self._versions.get(function, name) != name:
-            return True
-        try:
-            body, loaded = body or self._stored(function or name), self._pinned.get(name)
-            if loaded is not None and loaded.call is not None and loaded.body == body:
-                return False
-            program = self._program_in(body)
-        except Exception:  # loading it fails in the same way, and gives its calls the error
-            return False
-        return program is not None and self._programs.host_of(program, bool(function)) is None
+        return (served := served_of(loaded.call)) is None or served.is_set_up
+
+    def variables_of_pinned(self) -> set[str]:
+        """Return the variables that pinned functions have brought. Any thread may call this."""
+        return {name for loaded in self._pinned.copy().values() for name in loaded.variables}
 
     def deploy(self, functions: Mapping[str, Callable[..., Any]]) -> None:
         """Keep the functions of a release for good. No registration replaces them."""
@@ -272,77 +253,26 @@ class Functions:
         """Load the current version of the function, and keep it until `unpin`.
 
         While another function runs (`is_busy`), loading is put off until the first call if the function needs
-        another program or other values of variables. A function of an original client keeps its state if it
-        has not changed.
+        another program or other values of variables. It is also put off if the import may need a `setup`. A
+        function of an original client keeps its state if it has not changed.
 
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
-            loaded = self._load(name, is_busy)
+            loaded = self._load_pinned(name, is_busy)
         self._pinned[name] = loaded
         self._others.pop(name, None)
 
-    def set_up(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
-        """Load a function, run its `setup`, and keep it until `unpin`.
+    def _load_pinned(self, name: str, is_busy: bool) -> _Loaded:
+        body = self._stored(name)
+        with suppress(BadMessageError):  # loading reports it
+            if _value_in(body).setup:  # its calls usually go to its release, so it must leave no trace here
+                return _Loaded(body, None, None, library=self._library)
+        return self._load(name, is_busy, body)
 
-        Raises as `pin` does, and what `setup` raises. Then a later call tries again.
-        """
-        self._pinned.setdefault(pin, self._others.pop(pin, _NOT_LOADED))
-        try:
-            self._choose_program(pin)
-            self._run_setup(pin, unlocked)
-        finally:  # also a `setup` that fails may have done a part of its work
-            program = self._pinned.get(pin, _NOT_LOADED).program
-            if self._programs is not None and program is not None and self._programs.claim(program):
-                self._versions[function_of_pin(pin)] = pin
-                self._remove_other_copies()
-
-    def _choose_program(self, pin: str) -> None:
-        """Give a pin its program before it loads, so that it keeps the modules if the load fails."""
-        if self._programs is None or self._pinned[pin].call is not None:
-            return
-        if (program := self._program_in(self._stored(function_of_pin(pin)))) is not None:
-            self._pinned[pin] = _Loaded(b"", None, self._programs.join(program, has_setup=True))
-
-    def _run_setup(self, pin: str, unlocked: AbstractContextManager[object]) -> None:
-        served, loaded = served_of(self.get(pin)), self._pinned[pin]
-        if served is None:  # it was registered again meanwhile
-            return
-        for other in self._pinned.values():  # functions of one module may share their `setup`
-            is_alike = (other.program, other.run) == (loaded.program, loaded.run) and all(
-                other.variables.get(name, value) == value for name, value in loaded.variables.items()
-            )
-            if other is not loaded and is_alike and served.shares_setup(served_of(other.call)):
-                self._pinned[pin] = replace(loaded, kept=other.kept)
-                return
-        program = loaded.program
-        self.loading_since = self._setup_since = self._setup_since or time.monotonic()
-        try:
-            with (
-                program.variables.keeping(loaded.variables, loaded.kept) if program else nullcontext(),
-                unlocked,
-            ):
-                served.set_up()
-        finally:
-            self.loading_since = self._setup_since = None
-
-    def _remove_other_copies(self) -> None:
-        """Unload the functions that use another copy of claimed modules. Functions with state stay."""
-        assert self._programs is not None
-        for name, loaded in [*self._others.items(), *self._pinned.items()]:
-            if loaded.program is None or loaded.is_object or function_of_pin(name):
-                continue
-            is_other_copy = self._programs.host_of(loaded.program) is not loaded.program
-            if is_other_copy and self._others.pop(name, None) is None:
-                self._pinned[name] = _NOT_LOADED
-
-    def unpin(self, name: str, *, is_idle: bool = False) -> None:
-        """Unload a pinned function. If no function runs (`is_idle`), this frees the memory of its `setup`."""
-        if self._pinned.pop(name, None) is not None and function_of_pin(name):
-            if is_idle and self._programs is not None:
-                self._programs.enter(None, {})
-            gc.collect()  # modules and their functions refer to each other
+    def unpin(self, name: str) -> None:
+        self._pinned.pop(name, None)
 
     def explain(self, error: BaseException) -> None:
         """Add the program's folder to an error about a missing file: see `LoadedPrograms.explain`."""
@@ -372,26 +302,20 @@ class Functions:
         Raises as `pin` does.
         """
         if name in self._pinned:
-            self._pinned[name] = _NOT_LOADED if self.refuses(name) else self._load(name, is_busy)
+            self._pinned[name] = self._load_pinned(name, is_busy)
         elif name in self._others:
             del self._others[name]
 
     def _stored(self, name: str) -> bytes:
-        lattice = self._read(PREFIX + name)
+        lattice = self._read(PREFIX + name if self._key_in_release is None else self._key_in_release(name))
         if lattice is None:
             raise FunctionNotFoundError(f"no function {name!r} is registered")
         return payload_of(lattice)
 
-    def _program_in(self, body: bytes) -> LoadedProgram | None:
-        value = _value_in(body)
-        run = next((each.value.decode() for each in value.variables if each.name == RUN), "")
-        return None if self._programs is None else self._programs.of(value, run)
-
     def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
-        has_setup, name = bool(function_of_pin(name)), function_of_pin(name) or name
         body = body or self._stored(name)
         try:
-            return self._loaded_from(body, has_setup, is_busy)
+            return self._loaded_from(body, is_busy)
         except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
             raise
         except BaseException as error:
@@ -399,16 +323,16 @@ class Functions:
             hint = "; install it where the executors run" if isinstance(error, ModuleNotFoundError) else ""
             raise LoadError(f"function {name!r} cannot be loaded: {describe(error)}{hint}") from error
         finally:
-            self.loading_since = self._setup_since
+            self.loading_since = None
 
-    def _loaded_from(self, body: bytes, has_setup: bool, is_busy: bool) -> _Loaded:
+    def _loaded_from(self, body: bytes, is_busy: bool) -> _Loaded:
         """Unpickle a function in its program. While `is_busy`, no other program may be entered."""
         value, programs = _value_in(body), self._programs
         is_original = not value.program and not value.sources
         library = self._original_library if is_original else self._library
         variables = {variable.name: variable.value for variable in value.variables}
         run = variables.pop(RUN, b"").decode()
-        program = self._program_of(value, run, has_setup)
+        program = None if programs is None else programs.of(value, run)
         if programs is not None and not programs.is_in(program, variables):
             if is_busy:
                 return _Loaded(body, None, program, library=library)
@@ -431,14 +355,8 @@ class Functions:
             is_original=is_original,
             run=run,
             classes=classes,
-            is_object=isinstance(made, tuple),
             annotation_names={**value.annotation_names},
         )
-
-    def _program_of(self, value: cb.Value, run: str, has_setup: bool) -> LoadedProgram | None:
-        if self._programs is None or (program := self._programs.of(value, run)) is None:
-            return None
-        return self._programs.join(program, has_setup)
 
     def _callable(self, made: Any, library: object, keeps_state: bool) -> Callable[..., Any]:
         if isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], type):
@@ -474,7 +392,7 @@ class Functions:
                 return loads_pickle(value.named)
         except Exception:
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
-                setup()
+                Served(print, setup, NO_SETTINGS).set_up()
                 return self._object_in(value, program, variables)
             # The program's modules cannot be imported here. Perhaps the function does not need all of them.
             made = from_value(value) if value.body else None

@@ -7,9 +7,8 @@ their identity, and so do objects that other objects refer to.
 from __future__ import annotations
 
 import warnings
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from operator import attrgetter
 from types import FunctionType
 from typing import Any
@@ -19,9 +18,6 @@ from ray_sched.code.hashes import hash_of
 from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import loads_pickle
-
-Kept = dict[Place, tuple[Any, int]]
-"""What a `setup` has assigned: each value, and how often its variable had been replaced then."""
 
 
 class ModuleVariables:
@@ -33,7 +29,6 @@ class ModuleVariables:
         self._imported: dict[Place, Any] = {}
         """The original values of the variables that are replaced now."""
         self._checked: set[tuple[Place, bytes, int]] = set()
-        self._replaced: Counter[Place] = Counter()
 
     def has(self, variables: Mapping[str, bytes]) -> bool:
         """Return whether `set` would leave the values that were sent before as they are."""
@@ -54,25 +49,6 @@ class ModuleVariables:
             if value[:1] == SAME_AS:
                 self._set(Place.parse(name), value)
                 self.sent[name] = value
-
-    @contextmanager
-    def keeping(self, variables: Mapping[str, bytes], kept: Kept) -> Iterator[None]:
-        """Add those of the variables to `kept` that a `setup` assigns within this context."""
-        places = [Place.parse(name) for name, value in variables.items() if value[:1] != MEMBERS]
-        before = {place: _get(place) for place in places}
-        yield
-        for place in places:
-            if (value := _get(place)) is not before[place]:
-                self._replaced[place] += 1
-                kept[place] = value, self._replaced[place]
-
-    def put_back(self, kept: Kept) -> None:
-        """Undo what other functions of the program have brought with them, or have set up."""
-        for place, (value, replaced) in kept.items():
-            if replaced != self._replaced[place]:
-                _put(place, value)
-                self._replaced[place] += 1
-                kept[place] = value, self._replaced[place]
 
     def _set(self, place: Place, sent: bytes) -> None:
         mark, rest = sent[:1], sent[1:]
@@ -117,7 +93,6 @@ class ModuleVariables:
     def _replace(self, place: Place, value: Any) -> None:
         if value is not (present := _get(place)):
             _put(place, value)
-            self._replaced[place] += 1
             if self._imported.setdefault(place, present) is value:
                 del self._imported[place]
             alias = SAME_AS + str(place).encode()

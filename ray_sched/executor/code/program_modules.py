@@ -3,17 +3,6 @@
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
 time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
 `running.py`).
-
-A `setup` may leave references to its program's modules in installed packages, as `django.setup()` does. So a
-second copy of these modules would be wrong. It may also leave a model in the modules, which another `setup`
-would overwrite or take for its own. So after a `setup` has used modules of a project, the process *claims*
-them for good:
-
-1. Functions without a `setup` run in these modules if their files are equal.
-2. Another `setup` runs there only if it also comes from the same run of the program.
-3. The executor refuses all other functions of the project. `core/pins/fresh_processes.py` finds them a place.
-
-Programs belong to one project if they import a module from the same place.
 """
 
 from __future__ import annotations
@@ -26,12 +15,11 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final
-from weakref import WeakValueDictionary, ref
+from weakref import WeakValueDictionary
 
 from ray_sched import reference
 from ray_sched.code import sources, variables
@@ -61,24 +49,6 @@ class LoadedProgram:
         self.modules: dict[str, ModuleType] = {}
         """The program's modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
-        self.borrowed: dict[str, LoadedProgram] = {}
-        """The top-level modules whose files are those of other programs of the same project."""
-
-    @cached_property
-    def hashes(self) -> dict[str, tuple[str, str]]:
-        """By top-level module: the folder from which it comes, and the hash of its files."""
-        hashes = {top: hashlib.sha256() for top in self.manifest.origins}
-        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
-            for name in archive.namelist():
-                if (found := hashes.get(name.partition("/")[0].removesuffix(".py"))) is not None:
-                    found.update(name.encode() + hashlib.sha256(archive.read(name)).digest())
-        return {top: (self.manifest.origins[top], found.hexdigest()) for top, found in hashes.items()}
-
-    def has_equal_files(self, other: LoadedProgram) -> bool:
-        """Return whether the modules that both programs have are the same, and so is their folder."""
-        common = self.tops & other.tops
-        is_equal = all(self.borrowed.get(top, self).hashes[top] == other.hashes[top] for top in common)
-        return is_equal and self.manifest.folder == other.manifest.folder
 
     def unpack(self) -> None:
         """Write the files that are missing: each may be removed at any time. Raises OSError."""
@@ -117,10 +87,6 @@ class LoadedPrograms:
         self._fetch = fetch
         self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
         """The programs of the functions that are loaded."""
-        self.claims: dict[tuple[str, str], ref[LoadedProgram]] = {}
-        """By top-level module and its folder: the program that has run a `setup` with it."""
-        self._compared: LoadedProgram | None = None
-        """The program last compared with a claim. It is kept, so that its files are read only once."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that are hidden by the current program's modules of the same names."""
         self._settings = self._without_program = ProgramSettings()
@@ -143,44 +109,6 @@ class LoadedPrograms:
             program = LoadedProgram(Sources(digest, archive, run=run), self._folder / digest)
             self._known[digest, run if program.tops else ""] = program
         return program
-
-    def claim(self, program: LoadedProgram) -> bool:
-        """Keep the modules that a program's `setup` has used. Return False if it has used none."""
-        imported = program.tops & (sys.modules if program is self.current else program.modules).keys()
-        for top in imported:
-            self.claims.setdefault(
-                (top, program.borrowed.get(top, program).manifest.origins[top]), ref(program)
-            )
-        self._compared = None
-        return bool(imported)
-
-    def host_of(self, program: LoadedProgram, has_setup: bool = False) -> LoadedProgram | None:
-        """Return the program in whose modules a function of this one runs; None if a claim refuses it."""
-        places = program.manifest.origins.items()
-        hosts = {self.claims[place]() for place in places if place in self.claims} or {program}
-        host = hosts.pop()
-        if hosts or host is None:  # there are several, or the modules were freed
-            return None
-        if host is program:
-            return program
-        self._compared = program
-        is_other_run = has_setup and host.files.run != program.files.run
-        return host if not is_other_run and host.has_equal_files(program) else None
-
-    def join(self, program: LoadedProgram, has_setup: bool) -> LoadedProgram:
-        """Return the program in whose modules this program runs, after adding the modules that it lacks.
-
-        If a claim refuses the program, it gets its own copy of the modules, because its call can go nowhere
-        else.
-        """
-        host = self.host_of(program, has_setup) or program
-        added = program.tops - host.tops
-        host.borrowed.update(dict.fromkeys(added, program))
-        host.tops |= added
-        if added and host is self.current:
-            self._hidden.update(_take(added))
-            unpickling.program_modules = host.tops
-        return host
 
     @property
     def state(self) -> ProcessState:
@@ -264,7 +192,6 @@ class LoadedPrograms:
         program, top = self.current, name.partition(".")[0]
         if program is None or top not in program.tops:
             return None
-        program = program.borrowed.get(top, program)
         places = path or [str(program.folder)]
         spec = PathFinder.find_spec(name, places, target)
         if spec is None or spec.origin is None:  # without its `__init__.py`, a package has no origin

@@ -331,7 +331,7 @@ class Endings:
         self._functions.explain(error)
         with self._unlocked:
             message, exception, traceback = parts_of(error)
-            traceback = self._functions.with_source(request.header.pin or request.function, traceback)
+            traceback = self._functions.with_source(request.function, traceback)
             if is_bad_call:  # no code of the user raised it
                 traceback = ""
             value = failure(

@@ -13,9 +13,8 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
-from ray_sched.core.catalog.function_settings import function_of_pin
 from ray_sched.core.executing.events import (
     AnswerPin,
     CountDropped,
@@ -28,7 +27,6 @@ from ray_sched.core.executing.events import (
     Leave,
     Loaded,
     LoadFunction,
-    PinArrived,
     ReportPins,
     Run,
     Tick,
@@ -37,6 +35,7 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
@@ -50,6 +49,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 MAX_QUEUED: Final = 10_000
 """If more calls are queued, further calls stay in their sockets.
@@ -75,9 +76,7 @@ class RunThread:
     `on_departed` is called when a departing executor has finished.
     """
 
-    def __init__(
-        self, parts: Components, on_departed: Callable[[], None], exit_process: Callable[[], None]
-    ) -> None:
+    def __init__(self, parts: Components, on_departed: Callable[[], None]) -> None:
         self.running = RunningFunctions(
             parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs,
             parts.set_alarm,
@@ -92,9 +91,6 @@ class RunThread:
         """The pin whose function is being loaded."""
         self._parts = parts
         self._on_departed = on_departed
-        self._exit_process = exit_process
-        self._restarts = False
-        """Whether the Policy has asked for a fresh process."""
         # These are used for each call.
         self._events = parts.events.queued
         self._load = parts.load
@@ -107,7 +103,9 @@ class RunThread:
         parts.async_calls.is_busy = lambda: self.running.is_busy
         self._blocks = BlockRunner(parts)
         self._history = parts.history
-        self._release = parts.release
+        self._release = parts.release if isinstance(parts.release, LoadedRelease) else None
+        """The release of an app."""
+        self._nameless = parts.release if isinstance(parts.release, LoadedNamelessRelease) else None
         self._receiving = 0
         """How many threads receive messages."""
         self._next_tick = time.monotonic() + TICK_S
@@ -121,8 +119,8 @@ class RunThread:
         try:
             with parts.lock:
                 self._answer_previous_calls()
-                if self._release is not None:
-                    self._load_release(self._release)
+                if parts.release is not None:
+                    self._load_release(parts.release)
                 self._work_while(lambda: True)
         finally:
             if not self.is_abandoned:
@@ -140,22 +138,35 @@ class RunThread:
         self.counts["recovered"] = parts.recovered + parts.original_answers.executor_died(parts.previous_end)
         self._reports.status()
 
-    def _load_release(self, release: LoadedRelease) -> None:
-        """Load the release in this thread, because a `setup` may open connections that belong to it."""
+    def _load_release(self, release: LoadedRelease | LoadedNamelessRelease) -> None:
         parts = self._parts
-        assert parts.programs is not None
-        parts.prints.keep_level()
-        setup = self.running.begin_setup(release.kind)
-        caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
-        try:
-            is_ready = nesting.run(caller, partial(release.load, parts.kvs, parts.programs, parts.unlocked))
-        finally:
-            self.running.end(setup)
-        if is_ready:
+        if isinstance(release, LoadedNamelessRelease):
+            is_ready = self._as_setup(release.kind, partial(release.load, parts.functions, parts.unlocked))
+        else:
+            assert parts.programs is not None
+            parts.prints.keep_level()
+            load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
+            is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)
+        if is_ready:
             self._reports.running = not self._queue.departing
             self._reports.status()
         self.last_work = time.monotonic()
+
+    def _update_nameless(self, release: LoadedNamelessRelease) -> None:
+        if release.is_behind and not self.running.all:
+            self._as_setup(release.kind, partial(release.update, self._parts.functions, self._parts.unlocked))
+
+    def _as_setup(self, kind: str, load: Callable[[], T]) -> T:
+        """Load a release in this thread, because a `setup` may open connections that belong to it."""
+        setup = self.running.begin_setup(kind)
+        caller = nesting.Caller(
+            setup.depth, partial(self.running.waiting, setup), library=self._parts.library
+        )
+        try:
+            return nesting.run(caller, load)
+        finally:
+            self.running.end(setup)
 
     def _is_worn(self, run: Run) -> bool:
         """Count the calls of an app's executor. If it has to be replaced, let it leave and return True."""
@@ -183,6 +194,8 @@ class RunThread:
                     self._next_tick = now + TICK_S
                     self._handle(Tick())
                     self._parts.original_answers.retry()
+                    if self._nameless is not None:
+                        self._update_nameless(self._nameless)
                 while (work := self._next_work()) is not None:
                     if isinstance(work, Leave) and self._has_new_events():
                         continue
@@ -190,8 +203,6 @@ class RunThread:
                     self._has_left = isinstance(work, Leave)
                     if self._events:
                         self.handle_events()
-                if self._restarts:
-                    self._restart_if_idle()
                 self._report_if_due()
             except Exception:
                 if not self._parts.stopping.is_set():
@@ -247,8 +258,6 @@ class RunThread:
                 self._queue.add(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
-            elif isinstance(event, PinArrived) and event.pin.restarts:
-                self._restarts = True
             else:
                 self._history.arrived(event)
                 if isinstance(event, DepartArrived) and event.is_message:
@@ -286,10 +295,7 @@ class RunThread:
             case ReportPins():
                 pinned = self._queue.functions
                 for name in set(self._reports.functions) - set(pinned):
-                    self._parts.functions.unpin(
-                        name, is_idle=not (self.running.all or self._parts.async_calls.all)
-                    )
-                self._load.setup_us = {pin: us for pin, us in self._load.setup_us.items() if pin in pinned}
+                    self._parts.functions.unpin(name)
                 self._reports.functions = pinned
                 self._reports.running = not self._queue.departing
                 self._reports.is_departing = self._queue.departing
@@ -339,10 +345,6 @@ class RunThread:
             match work:
                 case Run():
                     self._run(work)
-                case LoadFunction(pin) if self._refuses_pin(pin):
-                    self._handle(Loaded(pin, cb.NOT_PINNED))
-                case LoadFunction(pin) if pin.has_setup:
-                    self._set_up(pin)
                 case LoadFunction():
                     self._load_function(work)
                 case Leave():
@@ -355,11 +357,9 @@ class RunThread:
     def _run(self, run: Run) -> None:
         """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
-        was_unpinned = first.header.pin and first.header.pin not in self._reports.functions
-        refused = "" if was_unpinned else self._refused_function(first)
-        if was_unpinned or refused or (self._release is not None and self._release.is_worn):
+        if self._release is not None and self._release.is_worn:
             for request in run.requests:
-                self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, function=refused))
+                self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
             return
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
@@ -449,62 +449,6 @@ class RunThread:
         finally:
             self.loading = None
         self._handle(Loaded(load.pin, error))
-
-    def _set_up(self, pin: internal.PinFunction) -> None:
-        """Load a function and run its `setup`. After an error the pin stays, and its calls get the error."""
-        parts, load, name = self._parts, self._load, function_of_pin(pin.name)
-        setup, loading_before = self.running.begin_setup(name), load.loading
-        load.loading = pin.name
-        self.return_calls()
-        self._reports.status()
-        caller = nesting.Caller(setup.depth, partial(self.running.waiting, setup), library=parts.library)
-        failure: BaseException | None = None
-        try:
-            nesting.run(caller, partial(parts.functions.set_up, pin.name, parts.unlocked))
-        except BaseException as error:  # it is the user's code
-            failure = error
-        finally:
-            load.loading = loading_before
-            self.running.end(setup)
-        if failure is not None:
-            logger.warning("a setup has failed", extra=fields(function=name, error=kind_of(failure)))
-        others = load.failed_setups.intersection(self._queue.functions) - {pin.name}
-        load.failed_setups = others if failure is None else others | {pin.name}
-        load.setup_us = {pin.name: round((time.monotonic() - setup.began) * 1e6), **load.setup_us}
-        self._handle(Loaded(pin))
-
-    def _refused_function(self, request: RunRequest) -> str:
-        """Return a function of a call that needs another process; "" if the call may run here."""
-        header = request.header
-        if request.owner is None or request.given:  # it cannot go back
-            return ""
-        if self._restarts:  # the process cannot end while a function here waits for a nested call
-            return "" if header.depth and self._load.waits else request.function
-        if header.pin or not self._parts.functions.may_refuse:
-            return ""
-        functions = zip(header.functions, header.codes, strict=False)
-        refuses = self._parts.functions.refuses_call
-        return next((name for name, code in functions if refuses(name, code, header.body)), "")
-
-    def _refuses_pin(self, pin: internal.PinFunction) -> bool:
-        if self._restarts:  # as for calls
-            return not self._load.waits
-        return self._parts.functions.refuses(pin.name)
-
-    def _restart_if_idle(self) -> None:
-        parts = self._parts
-        if self.running.all or parts.async_calls.all or self._queue.waiting:
-            return
-        logger.info(
-            "executor %s restarts, because a function needs other modules than its setup has used",
-            parts.place,
-        )
-        self.return_calls()
-        parts.load.is_late = True
-        self._reports.status()
-        parts.original_answers.await_writes(parts.config.kvs.timeout_s)
-        parts.stopping.wait(SEND_S)
-        self._exit_process()
 
     def _reload(self, names: tuple[str, ...]) -> None:
         for name in names:

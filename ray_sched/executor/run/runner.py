@@ -166,7 +166,7 @@ class Runner:
     def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
         """Return a request's function, and its library. Raises KeysMissingError if it has to wait."""
         header = request.header
-        name = header.pin or request.function
+        name = request.function
         try:
             function = self._functions.get(name, header.codes[request.position], header.body)
         except FunctionNotFoundError as error:
@@ -211,7 +211,7 @@ class Runner:
         for place, request in enumerate(run.requests):
             if not request.header.as_json or isinstance(prepared[place], Failed):
                 continue
-            name, is_of_dag = request.header.pin or request.function, run.batched and not served_of(function)
+            name, is_of_dag = request.function, run.batched and not served_of(function)
             request.types = self._functions.types_of(name, is_of_dag, partial(self._untimed, running))
             if request.types is not None:
                 with self._unlocked:

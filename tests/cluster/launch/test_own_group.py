@@ -125,6 +125,18 @@ def test_each_executor_has_a_gpu_that_ray_gives_to_no_other(client):
     assert sorted(device for _, device in seen) == ["4", "5", "6"]
 
 
+@pytest.mark.slow
+def test_functions_with_setup_share_the_gpus_of_ordinary_executors(client):
+    def gpu():
+        return os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]
+
+    models = [client.function(gpu, name=name, setup=dict, executor="trainer") for name in ("one", "other")]
+    seen = {each().result(120) for each in [*models, client.function(gpu, executor="trainer")]}
+    for model in models:
+        client.remove(model.name)
+    assert len(seen) == 3 and len({device for _, device in seen}) == 1
+
+
 def test_a_function_has_an_unchanged_ray_with_the_usable_cores(client):
     @client.function
     def look():

@@ -14,15 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.code import sources, variables
-from ray_sched.code.function_code import RUN
-from ray_sched.core.catalog.function_settings import FunctionSettings, pin_name, private_name
+from ray_sched.code import served, sources, variables
+from ray_sched.core.catalog.registry import RUN
+from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import ExecutorLoad
 from ray_sched.core.executing.requests import RunRequest, run_header
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
+from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.run.running import RunningFunctions
 from ray_sched.kvs.lattices import LWW
@@ -83,21 +84,6 @@ def test_a_changed_function_is_loaded_by_reload(bench: Bench) -> None:
     assert functions.get("f")(None) == 1
     functions.reload("f")
     assert functions.get("f")(None) == 2
-
-
-def test_a_function_with_setup_does_not_look_changed_while_it_loads(bench: Bench) -> None:
-    """It would be loaded again, and its next call would wait for `setup` to run a second time."""
-    name, body, stale = private_name("f~1", FunctionSettings(replicas=1, program="p")), loaded_body(1), []
-
-    def read(key: str) -> object:
-        stale.append(functions.is_stale(name, body))
-        return bench.kvs.get(key)
-
-    functions = Functions(read, None)
-    bench.kvs.put_bytes(f"funcs/{name}", body)
-    functions.set_up(name, nullcontext())
-    assert stale == [False]
-    assert functions.get(name)(None) == 1
 
 
 def test_a_new_body_that_does_not_load_leaves_the_old_one(bench: Bench) -> None:
@@ -195,86 +181,97 @@ def test_a_new_run_removes_the_functions_of_idle_runs(
     assert functions.names() == ["third"]
 
 
-@pytest.mark.parametrize("has_set_up", [False, True])
-def test_after_a_setup_all_functions_of_equal_files_have_its_modules(
-    bench: Bench, programs: LoadedPrograms, has_set_up: bool
-) -> None:
-    register_scaled(bench, "one run", first=1)
-    register_scaled(bench, "another run", second=2)
-    functions = Functions(bench.kvs.get, None, programs)
-    first = functions.get("first")
-    if has_set_up:
-        programs.claim(programs.current)
-    second = functions.get("second")
-    assert (second.__globals__ is first.__globals__) == has_set_up and second() == 2
+MODEL = """
+import sys
+model, loads = None, []
+
+def load():
+    global model
+    loads.append(1)
+    model = sys.its_weights
+
+def read():
+    return model, len(loads)
+"""
 
 
-MODEL = "state = {}\ndef load(n=5): state['n'] = n\ndef read(): return state['n']"
-
-
-def register_model(bench: Bench, name: str, run: str, setup: str = "None", source: str = MODEL) -> str:
-    """Let a program register a function of `MODEL`. Return the name under which it is loaded."""
+def register_model(bench: Bench, key: str) -> None:
+    """Store a function of `MODEL` with its `setup`."""
     archive, manifest = io.BytesIO(), sources.Manifest("", {"its_model": "/", "its_main": "/"}, [], "")
     main = [
-        "from functools import partial",
         "from its_model import load, read",
         "from ray_sched.client.functions import plain",
         "from ray_sched.code.served import with_settings",
-        "def make(setup): return plain(with_settings(read, setup=eval(setup)))",
+        "def make(): return plain(with_settings(read, setup=load))",
     ]
     with zipfile.ZipFile(archive, "w") as files:
         files.writestr(sources.MANIFEST, json.dumps(manifest._asdict()))
-        files.writestr("its_model.py", source)
+        files.writestr("its_model.py", MODEL)
         files.writestr("its_main.py", "\n".join(main))
-    value = cb.Value(named=f"cits_main\nmake\n(V{setup}\ntR.".encode(), sources=archive.getvalue())
-    value.variables.add(name=RUN, value=run.encode())
-    bench.kvs.put_bytes(f"funcs/{name}", value.SerializeToString())
-    return name if setup == "None" else pin_name(name, FunctionSettings(version=len(setup)))
+    value = cb.Value(named=b"cits_main\nmake\n(tR.", setup=b"cits_model\nload\n.", sources=archive.getvalue())
+    value.variables.add(name="its_model:model", value=pickle.dumps(None))
+    value.variables.add(name=RUN, value=b"run")
+    bench.kvs.put_bytes(key, value.SerializeToString())
 
 
-@pytest.mark.parametrize(
-    ("name", "run", "setup", "source", "is_refused"),
-    [
-        ("other", "first run", "load", MODEL, False),
-        ("other", "first run", "load", f"{MODEL}\nedited = True", True),
-        ("other", "second run", "partial(load, 2)", MODEL, True),
-        ("model", "first run", "load", MODEL, True),
-        ("other", "second run", "None", MODEL, False),
-        ("other", "second run", "None", f"{MODEL}\nedited = True", True),
-    ],
-)
-def test_after_a_setup_a_process_refuses_what_needs_other_modules(
-    bench: Bench, programs: LoadedPrograms, name: str, run: str, setup: str, source: str, is_refused: bool
+def loaded_release(
+    bench: Bench, functions: Functions, states: list[ReleaseLoad], *, is_alone: bool = True
+) -> LoadedNamelessRelease:
+    release = LoadedNamelessRelease("f~1@cpu", "table", states.append)
+    for name in "fg":
+        register_model(bench, f"table/f~1/{name}")
+    release.want(("f",), is_alone=is_alone)
+    release.may_load.set()
+    assert release.load(functions, nullcontext()) == (states[-1].phase is not ReleasePhase.BROKEN)
+    return release
+
+
+def test_a_release_runs_its_setup_once_and_keeps_what_that_has_assigned(
+    bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    functions = Functions(bench.kvs.get, None, programs)
-    functions.set_up(model := register_model(bench, "model", "first run", "partial(load, 2)"), nullcontext())
-    assert functions.refuses(register_model(bench, name, run, setup, source)) == is_refused
-    assert functions.get(model)(None) == 2
+    monkeypatch.setattr(sys, "its_weights", 5, raising=False)
+    functions, states = Functions(bench.kvs.get, None, programs), []
+    release = loaded_release(bench, functions, states)
+    assert not release.is_behind
+    release.want(("f", "g"), is_alone=False)
+    assert release.is_behind
+    release.update(functions, nullcontext())
+    assert [each.progress for each in states] == [(ReleasePhase.READY, 1), (ReleasePhase.READY, 2)]
+    bench.kvs.put_bytes("funcs/f", loaded_body(1))  # a later registration
+    variables.set_on_executor({"its_model:model": pickle.dumps("of an argument")})
+    assert functions.get("f", 2**60)(None) == functions.get("g")(None) == (5, 1)
+    assert functions.names() == []
 
 
-def test_a_setup_that_has_failed_or_ended_still_keeps_other_copies_away(
-    bench: Bench, programs: LoadedPrograms
+def test_a_release_whose_setup_fails_gets_ready_when_a_call_has_set_it_up(
+    bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    functions = Functions(bench.kvs.get, None, programs)
-    with pytest.raises(ZeroDivisionError):
-        functions.set_up(model := register_model(bench, "model", "first run", "lambda: 1 / 0"), nullcontext())
-    assert functions.refuses(register_model(bench, "other", "second run", "load"))
-    functions.unpin(model, is_idle=True)
-    assert functions.refuses(register_model(bench, "other", "second run", "load"))
+    monkeypatch.setattr(served, "SETUP_PAUSE_S", 0)
+    functions, states = Functions(bench.kvs.get, None, programs), []
+    release = loaded_release(bench, functions, states)
+    assert states[-1].phase is ReleasePhase.FAILED and "AttributeError" in states[-1].error
+    with pytest.raises(AttributeError):
+        functions.get("f")(None)
+    monkeypatch.setattr(sys, "its_weights", 5, raising=False)
+    assert functions.get("f")(None) == (5, 3) and release.is_behind
+    release.update(functions, nullcontext())
+    assert states[-1].phase is ReleasePhase.READY
 
 
-@pytest.mark.parametrize("is_pinned", [False, True])
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_a_function_from_before_a_setup_loses_its_own_copy_of_the_modules(
-    bench: Bench, programs: LoadedPrograms, is_pinned: bool, is_edited: bool
+def test_a_further_replica_whose_setup_fails_takes_no_calls(bench: Bench, programs: LoadedPrograms) -> None:
+    loaded_release(bench, Functions(bench.kvs.get, None, programs), states := [], is_alone=False)
+    assert states[-1].phase is ReleasePhase.BROKEN
+
+
+def test_a_function_with_setup_is_not_imported_for_the_pin_of_a_dag(
+    bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(sys, "its_weights", 5, raising=False)
+    register_model(bench, "funcs/f")
     functions = Functions(bench.kvs.get, None, programs)
-    functions.get(register_model(bench, "early", "first run", source=MODEL + "\n" * is_edited))
-    if is_pinned:
-        functions.pin("early")
-    functions.set_up(register_model(bench, "model", "second run", "load"), nullcontext())
-    assert functions.refuses_call("early", 0, b"") == is_edited
-    assert is_edited or functions.get("early")(None) == 5
+    functions.pin("f")
+    assert "its_model" not in sys.modules
+    assert functions.get("f")(None) == (5, 1)
 
 
 def test_each_function_has_the_variables_with_which_it_was_registered(

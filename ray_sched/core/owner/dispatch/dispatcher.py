@@ -2,7 +2,7 @@
 
 Calls wait in `calls/queue.py` until an executor has room, and `placement/choice.py` picks it. Calls with one
 header that follow each other go together, as many as fit. `placement/original_executors.py` says which calls
-may go to original executors. For functions with batches, `setup` or state see `placement/function_queues.py`.
+may go to original executors. For functions with batches or state see `placement/function_queues.py`.
 """
 
 from __future__ import annotations
@@ -137,7 +137,8 @@ class Dispatcher:
         if not self._executors.originals:
             return
         if not header.is_dag:
-            self._originals.check_function(header, self.routes[header.target].kind, now)
+            kind = kinds.without_nameless(self.routes[header.target].kind)
+            self._originals.check_function(header, kind, now)
         elif (plan := self.plans.get(header.name)) is not None:
             self._originals.check_dag(header, plan, now)
         if header.fields.can_send_values and self._lacks_ours(header, now):
@@ -243,7 +244,7 @@ class Dispatcher:
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {NO_PIN}")
             self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return False
-        if route.is_usual and not (self._executors.refusals and self._is_refused(route)):
+        if route.is_usual:
             return True
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._may_come(kind, now):
@@ -253,11 +254,11 @@ class Dispatcher:
 
     def _queue_of_function(self, call: Call, route: Route, is_new: bool, now: float) -> CallQueue:
         header, kind = call.header, route.kind
-        if kind not in self._known_kinds and not self.functions.replicas.is_deployed(header.name):
-            raise BadMessageError(kinds.unknown(kind, self._known_kinds))
+        if kind not in self._known_kinds:
+            kind = self.functions.known.release_of_call(header.name, header.kind, call.id, self._known_kinds)
         queue: CallQueue
-        if not route.is_usual or header.name in self._executors.refusals:
-            queue = self.functions.queue_for(call, kind, now)
+        if not route.is_usual:
+            queue = self.functions.queue_for(call, kind)
         elif header.is_step or (self._executors.originals and not self._originals.may_run(call, kind, now)):
             queue = self.waiting.lanes[kind].ours
         else:  # without original executors, all clients take turns in one queue
@@ -267,16 +268,12 @@ class Dispatcher:
             self._check_may_wait(header.name, kind, now)
         return queue
 
-    def _is_refused(self, route: Route) -> bool:
-        return not self._executors.refusals.keys().isdisjoint(route.functions)
-
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
-        for kind in switching.forget_ended(self.waiting, self._executors, self.functions.replicas.kinds):
+        for kind in switching.forget_ended(self.waiting, self._executors, self.functions.known):
             self._reserves.pop(kind, None)
         for reserve in self._reserves.values():
             reserve.age(now)
-        yield from self.functions.take_hopeless()
         queues = self.waiting.queues
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:
@@ -341,7 +338,7 @@ class Dispatcher:
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
         executors, waiting = self._executors, self.waiting
-        if self.functions.replicas.has_other_kinds:
+        if self.functions.known.has_other_kinds:
             self._follow_releases(now)
         if executors.ahead:
             executors.look_ahead(now, waiting.count)
@@ -365,8 +362,8 @@ class Dispatcher:
         return True
 
     def _follow_releases(self, now: float) -> None:
-        self.functions.replicas.has_other_kinds = False
-        for call in switching.take_misplaced(self.waiting, self.functions.replicas.kinds):
+        self.functions.known.has_other_kinds = False
+        for call in switching.take_misplaced(self.waiting, self.functions.known):
             try:
                 self.place([call], now, again=True)
             except RaySchedError as error:
@@ -420,7 +417,7 @@ class Dispatcher:
         if is_producer and self._pacing.hold(call, self.waiting, now):
             return True
         route = self.routes[header.target]
-        if header.is_dag and (route.kind != queue.kind or not route.is_usual or self._is_refused(route)):
+        if header.is_dag and (route.kind != queue.kind or not route.is_usual):
             self.waiting.remove(call)  # the DAG or a function was replaced
             self.place([call], now)
             return True
@@ -472,12 +469,12 @@ class Dispatcher:
         return last if last and last.has_room and last.kind == kind and not last.runs else None
 
     def _send_of_function(self, other: Call | None, now: float) -> bool:
-        """Send calls of a function with batches or `setup`, unless it is the turn of the `other` call."""
+        """Send calls of a function with batches or state, unless it is the turn of the `other` call."""
         if (taken := self.functions.take(other, now)) is None:
             return False
         header = taken.calls[0].header
         route, run_us = self.routes[header.target], self._executors.usual_us(header.name)
-        self._send_runs(taken.calls, route, taken.executor, run_us, now, taken.pin, taken.is_batch)
+        self._send_runs(taken.calls, route, taken.executor, run_us, now, taken.is_batch)
         return True
 
     def _is_short(self, call: Call, kind: str) -> bool:
@@ -498,7 +495,7 @@ class Dispatcher:
 
     def _send_runs(
         self, calls: list[Call], route: Route, executor: Executor, run_us: int, now: float,
-        pin: str = "", is_batch: bool = False,
+        is_batch: bool = False,
     ) -> None:  # fmt: skip
         """Send calls to one of our executors in one message. `run_us` is the expected run time of each.
 
@@ -507,9 +504,7 @@ class Dispatcher:
         header, executors = calls[0].header, self._executors
         session = self._sessions.by_address[executor.address]
         message = self._messages.own_part(calls, executor.ip, is_batch, now)
-        constant = constant_part(
-            None if is_batch else header, route.functions, () if pin else route.codes, pin
-        )
+        constant = constant_part(None if is_batch else header, route.functions, route.codes)
         numbers = self._sessions.send(session, calls, constant, message)
         sent = Sent(executor.address, session.id, (executors.room[executor.kind].sizes,))
         self._table.transition(calls, SEND, now, sent, runs=numbers)

@@ -12,7 +12,6 @@ from ray_sched.core.calls.call import Target
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.errors import NoSuchDagError
-from ray_sched.wire import kinds
 
 MAX_ROUTES: Final = 10_000
 """Callers choose the names, so the routes need a limit."""
@@ -50,8 +49,7 @@ class Routes(dict[Target, Route]):
     def work_out(self, target: Target) -> Route:
         name = target.name
         if not target.is_dag:
-            of_function = self._queues.replicas.kinds.get(name, kinds.CPU)
-            kind = target.kind if target.kind and not kinds.is_release(of_function) else of_function
+            kind = self._queues.known.kind_of(name, target.kind)
             return Route(kind, (name,), self._codes_of((name,)), None, not self._queues.has_queue(target))
         if (plan := self._plans.get(name)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")

@@ -58,12 +58,10 @@ class RunMessages:
 
 
 @lru_cache(maxsize=256)
-def constant_part(
-    header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...], pin: str
-) -> bytes:
+def constant_part(header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...]) -> bytes:
     """Return the serialized fields that all calls of a message share. A batch has no common header."""
     return pb.Run(
-        header=header.raw if header else b"", functions=functions, codes=codes, pin=pin, takes_blobs=True
+        header=header.raw if header else b"", functions=functions, codes=codes, takes_blobs=True
     ).SerializeToString()
 
 

@@ -1,0 +1,91 @@
+"""What the Ingress knows of the settings of functions, and which kind of executor gets their calls.
+
+A release is a kind of executor. A deployed function has its app's release. Any other function with `setup`
+has a nameless release, which exists for each kind in the settings (`nameless_releases.py`). Until the
+Scheduler has named that release, the calls wait for a kind that has no executors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.catalog.function_settings import FunctionSettings, settings_in
+from ray_sched.core.catalog.nameless_releases import FunctionVersions
+from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import kinds
+
+NO_RELEASE: Final = GENERATED_MARK
+"""Takes the place of a nameless release that the Scheduler has not made yet."""
+_NO_VERSIONS: Final = FunctionVersions(kinds.of_nameless(NO_RELEASE, kinds.CPU))
+
+
+class KnownFunctions:
+    """The latest state from the Scheduler. The attributes are those of `Update`."""
+
+    def __init__(self) -> None:
+        self.settings: Mapping[str, FunctionSettings] = {}
+        self.kinds: Mapping[str, str] = {}
+        self.versions: Mapping[str, FunctionVersions] | None = None
+        self.has_other_kinds = False
+        """True if waiting calls may need another kind of executor since this was reset."""
+        self.lacks_release = False
+        """True if a call has had to wait for `NO_RELEASE` since this was reset."""
+
+    def learn(
+        self,
+        settings: Mapping[str, FunctionSettings],
+        kinds: Mapping[str, str],
+        versions: Mapping[str, FunctionVersions] | None = None,
+    ) -> None:
+        self.has_other_kinds |= (settings, kinds, versions) != (self.settings, self.kinds, self.versions)
+        self.settings, self.kinds, self.versions = settings, kinds, versions
+
+    def settings_of(self, function: str) -> FunctionSettings:
+        return self.settings.get(function) or settings_in(function)
+
+    def is_deployed(self, function: str) -> bool:
+        return kinds.is_release(self.kinds.get(function, ""))
+
+    def _versions_of(self, function: str) -> FunctionVersions | None:
+        if self.versions is None or not self.settings_of(function).replicas:
+            return None
+        return self.versions.get(function, _NO_VERSIONS)
+
+    def kind_of(self, function: str, chosen: str) -> str:
+        """Return the kind of executor for a function. `chosen` is the kind that the caller asks for."""
+        if self.is_deployed(function):
+            return self.kinds[function]
+        if (versions := self._versions_of(function)) is None:
+            return chosen or self.kinds.get(function, kinds.CPU)
+        return _with_kind(versions.serving, function, chosen)
+
+    def release_of_call(self, function: str, chosen: str, id: str, configured: Collection[str]) -> str:
+        """Return the kind for one call whose `kind_of` is not among the `configured` kinds.
+
+        Raises BadMessageError unless that is a release of the function.
+        """
+        if self.is_deployed(function):
+            return self.kinds[function]
+        if (versions := self._versions_of(function)) is None or (chosen and chosen not in configured):
+            raise BadMessageError(kinds.unknown(chosen or self.kinds[function], configured))
+        self.lacks_release |= versions is _NO_VERSIONS
+        is_owner = program_of(id)[:-1] in versions.owners
+        version = versions.starting if is_owner else versions.serving
+        return _with_kind(version, function, chosen)
+
+    def is_misplaced(self, function: str, kind: str) -> bool:
+        """Return whether the calls that wait for a kind have to move to a release, or out of one."""
+        if self.is_deployed(function):
+            return kind != self.kinds[function]
+        if (versions := self._versions_of(function)) is None:
+            return kinds.is_release(kind)
+        releases = [kinds.parts_of(each)[0] for each in (versions.serving, versions.starting) if each]
+        return not kinds.is_nameless(kind) or kinds.parts_of(kind)[0] not in releases
+
+
+def _with_kind(version: str, function: str, chosen: str) -> str:
+    release, registered = kinds.parts_of(version)
+    return kinds.of_nameless(release, chosen or (kinds.CPU if is_private(function) else registered))

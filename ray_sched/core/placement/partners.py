@@ -1,0 +1,36 @@
+"""Chooses the partners of a nameless release's executors.
+
+Such an executor asks Ray for nothing. It shares the node, the GPUs and the other resources of a *partner*: an
+ordinary executor of its kind. So it always finds room, even if one GPU has several models, or an old and a
+new version. A partner stays for as long as it is one.
+
+1. The executors of one release have different partners.
+2. The next partner is the one with the fewest such executors.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from ray_sched.core.placement.scaling import Needed
+
+
+def best_partner(release: str, candidates: Iterable[str], taken: Sequence[tuple[str, str]]) -> str:
+    """Return the partner for a further executor of a release; "" if there is none.
+
+    `taken` has the kind and the partner of each executor that has one.
+    """
+    load = Counter(partner for _, partner in taken)
+    free = [each for each in sorted(candidates) if (release, each) not in taken]
+    return min(free, key=load.__getitem__, default="")
+
+
+def needed_with_releases(own: int, wanted: Mapping[str, int], calls: Needed) -> int:
+    """Return how many executors a kind needs for its `own` calls, and as partners.
+
+    `wanted` has the executors of its nameless releases. Idle ones can share a partner, and busy ones need
+    their own.
+    """
+    busy = sum(min(number, calls.get(release, 0)) for release, number in wanted.items())
+    return max([own + busy, *wanted.values()])
