@@ -24,7 +24,7 @@ import cloudpickle
 
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import own_modules
+from ray_sched.serialization import arrays, own_modules
 from ray_sched.serialization.lazy_annotations import with_readable_annotations
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
@@ -68,13 +68,14 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
     Raises what pickling the object raises.
     """
     own_modules.find()
+    keeps_files = arrays.in_arguments.get()
     if not by_name:
         try:
-            return dumps_with_code(obj, protocol, on_buffer)
+            return dumps_with_code(obj, protocol, on_buffer, keeps_files=keeps_files)
         except Exception:
             if not own_modules.tops():
                 raise
-    body, code = dumps_by_name(obj, protocol, on_buffer, is_argument=by_name)
+    body, code = dumps_by_name(obj, protocol, on_buffer, is_argument=by_name, keeps_files=keeps_files)
     return variables_for(code)[0] + body if code and by_name and variables_for else body
 
 
@@ -90,10 +91,14 @@ def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:
     return pickle.PROTO + b"\x04" + found.encode() + given + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
 
 
-def dumps_with_code(obj: Any, protocol: int, on_buffer: OnBuffer | None = None) -> bytes:
+def dumps_with_code(
+    obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, keeps_files: bool = True
+) -> bytes:
     """Return a pickle that needs none of the program's modules. Raises what pickling the object raises."""
     file = io.BytesIO()
-    _WithCode(file, protocol, on_buffer).dump(obj)
+    pickler = _WithCode(file, protocol, on_buffer)
+    pickler.keeps_files = keeps_files
+    pickler.dump(obj)
     return file.getvalue()
 
 
@@ -104,6 +109,7 @@ def dumps_by_name(
     file: Any = None,
     references: References | None = None,
     is_argument: bool = False,
+    keeps_files: bool = True,
 ) -> tuple[bytes, tuple[Any, ...]]:
     """Return an object's pickle, and the program's functions, classes and modules in it.
 
@@ -112,6 +118,7 @@ def dumps_by_name(
     file = file or io.BytesIO()
     pickler = _ByName(file, protocol, on_buffer)
     pickler.references, pickler.code, pickler.is_argument = references or {}, [], is_argument
+    pickler.keeps_files = keeps_files
     pickler.dump(obj)
     return file.getvalue(), tuple(pickler.code) if pickler.needs_modules else ()
 
@@ -171,9 +178,12 @@ def _public_objects(package: str, module_count: int) -> dict[int, Variable]:
 
 
 class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
+    keeps_files: bool
+    """Whether a memmap stands for its file: see `serialization/arrays.py`."""
+
     def reducer_override(self, obj: Any) -> Any:
-        if self.proto >= 5 and _is_read_only_array(obj):
-            return obj.copy("K").__reduce_ex__(self.proto)
+        if type(obj).__module__ == "numpy" and type(obj) in arrays.classes():
+            return arrays.reduce(obj, self.proto, self.keeps_files)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
         if obj is CloudburstReference:
             return NotImplemented
@@ -269,11 +279,6 @@ def _within(module: ModuleType, reduced: Any) -> Any:
     """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
     return make, (code, _Call(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
-
-
-def _is_read_only_array(obj: Any) -> bool:
-    """Return whether an object is a read-only array. Only protocol 5 would keep it read-only."""
-    return type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable
 
 
 def other_python(what: str) -> OtherPythonError:

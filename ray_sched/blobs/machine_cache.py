@@ -5,6 +5,9 @@ the large arguments of programs on other machines. A reader that finds no file f
 
 The least recently used file is removed first. That happens when the cache is over its size, and when a result
 needs the memory. Results are never removed for room, because they may have no other copy.
+
+A constant stays while a process has mapped it. Removing it would free nothing, and the next call would fetch
+a second copy.
 """
 
 from __future__ import annotations
@@ -118,8 +121,12 @@ class MachineCache:
         for file in sorted(files):
             if total <= most:
                 return
-            total -= file.size
-            Path(file.path).unlink(missing_ok=True)
+            if not self._is_in_use(file):
+                total -= file.size
+                Path(file.path).unlink(missing_ok=True)
+
+    def _is_in_use(self, file: _File) -> bool:
+        return file.path.startswith(self.path_of(CONSTANTS)) and shared_files.is_read(file.path)
 
     def expire(self) -> None:
         """Remove the constants that were not used for a while. Executors call this periodically."""
@@ -129,7 +136,10 @@ class MachineCache:
         constants = [file for file in self._files() if file.path.startswith(beginning)]
         self._has_constants = bool(constants)
         for file in constants:
-            if time.time() - file.used_at > CONSTANT_S:
+            if self._is_in_use(file):
+                with contextlib.suppress(FileNotFoundError):
+                    os.utime(file.path)
+            elif time.time() - file.used_at > CONSTANT_S:
                 Path(file.path).unlink(missing_ok=True)
 
     def clear(self) -> None:

@@ -51,10 +51,9 @@ class Ref(NamedTuple):
         return cls(Kind.RESULT, blob.name, blob.origins, blob.key, blob.size)
 
     @classmethod
-    def of_argument(cls, value: cb.Value, origin: str) -> Ref:
-        """Return the reference to a large argument. `origin` is the server of the argument's program."""
-        key = value.blob.key
-        return cls(Kind.ARGUMENT, value.shared, [origin] if origin and not key else (), key)
+    def of_argument(cls, name: str, key: str, origin: str) -> Ref:
+        """Return the reference to a file of a program. `origin` is the server of that program."""
+        return cls(Kind.ARGUMENT, name, [origin] if origin and not key else (), key)
 
 
 class NowhereError(FileNotFoundError):
@@ -137,4 +136,4 @@ class Reader:
 def _stored(ref: Ref, store: Store) -> Content:
     if not ref.key or (stored := store(ref.key)) is None:
         raise NowhereError(ref.name)
-    return Content.of_part(stored) if ref.kind is Kind.VARIABLE else Content(bytearray(stored))
+    return Content.of_parts([memoryview(stored)]) if ref.kind is Kind.VARIABLE else Content(bytearray(stored))

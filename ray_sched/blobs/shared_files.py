@@ -41,11 +41,9 @@ from blake3 import blake3
 
 from ray_sched import pickling
 from ray_sched.blobs.shared_memory import shared_folder
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import arrays, unpickling
 
-LARGE_BYTES: Final = 1 << 16
-"""Smaller buffers stay in the pickle, and smaller objects in the message."""
-SAMPLE_BYTES: Final = 64
+LARGE_BYTES: Final = arrays.LARGE_BYTES
 ALIGNMENT: Final = 64
 SPARE: Final = ".spare"
 OFFER: Final = ".offer"
@@ -77,8 +75,6 @@ if hasattr(os, "register_at_fork"):
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _writable: OrderedDict[int, mmap.mmap] = OrderedDict()
 """Mappings for writing, by inode."""
-sources: dict[str, weakref.ref[Any]] = {}
-"""For this process's files with an array: what owns the array's memory."""
 
 
 @lru_cache(maxsize=1)
@@ -133,7 +129,7 @@ def _is_alive(path: Path, mark: str) -> bool:
     return False
 
 
-def _new_name() -> str:
+def new_name() -> str:
     """Return a name that no file ever had. Make the folder and the mark again if they were removed."""
     global _own_mark
     with _marking:
@@ -162,28 +158,20 @@ def _lock(path: str) -> int:
         return -1
 
 
-def write(obj: Any, *, by_name: bool = False) -> str:
-    """Write an object to a new file and return its name; "" if the object is small or memory is full.
-
-    For `by_name` see `pickling`. Raises what pickling the object raises.
-    """
-    path = folder()
-    if path is None:
-        return ""
-    name = _new_name()
-    return name if write_to(f"{path}/{name}", obj, may_reuse=True, by_name=by_name) else ""
+def write_new(parts: Sequence[memoryview]) -> str:
+    """Write a new file, which has to be removed with `remove`, and return its name. Raises OSError."""
+    with new_file(reuses=spares_for(size_of(parts))) as (file, name):
+        write_parts(file, parts)
+    return name
 
 
-def write_to(path: str, obj: Any, note: int = 0, *, may_reuse: bool = False, by_name: bool = False) -> bool:
-    """Write an object to this file atomically. Returns False if the object is small or memory is full.
-
-    With `may_reuse`, the file may be a spare file. Then it has to be removed with `remove`.
-    """
-    parts = parts_of(obj, by_name=by_name)
+def write_to(path: str, obj: Any, note: int = 0) -> bool:
+    """Write an object to this file atomically. Returns False if the object is small or memory is full."""
+    parts = parts_of(obj, by_name=False)
     if len(parts) == 1 and parts[0].nbytes < LARGE_BYTES:
         return False
     try:
-        with new_file(path, reuses=spares_for(size_of(parts)) if may_reuse else ()) as (file, _):
+        with new_file(path) as (file, _):
             write_parts(file, parts, note)
     except OSError:
         return False
@@ -212,7 +200,7 @@ def new_file(path: str = "", *, reuses: Iterable[str] = ()) -> Iterator[tuple[in
 
     It takes the place of the first file in `reuses` that nobody reads.
     """
-    name = _new_name()
+    name = new_name()
     path = path or _path(name)
     draft = f"{os.path.dirname(path)}/.{name}"
     try:
@@ -247,14 +235,32 @@ def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
 
 def joined(parts: Sequence[memoryview]) -> bytes:
     """Return what `write_parts` would write."""
-    sizes = [part.nbytes for part in parts]
-    head = _head(sizes, 0)
-    pieces: list[bytes | memoryview] = [head]
-    end = len(head)
-    for part, start in zip(parts, _starts(sizes), strict=True):
-        pieces += [bytes(start - end), part]
-        end = start + part.nbytes
-    return b"".join(pieces)
+    return bytes(_Joined(parts))
+
+
+class _Joined:
+    """The bytes of a file with these parts. Only the slices that are read are copied."""
+
+    def __init__(self, parts: Sequence[memoryview]) -> None:
+        sizes = [part.nbytes for part in parts]
+        self._pieces = [memoryview(_head(sizes, 0))]
+        self._size = len(self._pieces[0])
+        for part, start in zip(parts, _starts(sizes), strict=True):
+            self._pieces += [memoryview(bytes(start - self._size)), part]
+            self._size = start + part.nbytes
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self._pieces)
+
+    def __getitem__(self, wanted: slice) -> bytes:
+        found, at = [], 0
+        for piece in self._pieces:
+            found.append(piece[max(0, wanted.start - at) : max(0, wanted.stop - at)])
+            at += len(piece)
+        return b"".join(found)
 
 
 def _head(sizes: Sequence[int], note: int) -> bytes:
@@ -343,16 +349,23 @@ def _free(spare: str) -> None:
         os.unlink(path)
 
 
-class _Mapping(mmap.mmap):
-    path: str
-
-
 def only_part_of(buffer: memoryview) -> str:
     """Return the path of the file that has this buffer as its only part; "" if there is none."""
-    owner: Any = buffer
-    while owner is not None and type(owner) is not _Mapping:
-        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)  # of an array
-    return owner.path if owner is not None and len(owner) == ALIGNMENT + buffer.nbytes else ""
+    mapping = arrays.mapping_of(buffer)
+    if mapping is None or mapping.is_programs or len(mapping) != ALIGNMENT + buffer.nbytes:
+        return ""
+    return mapping.file.path
+
+
+def map_again(mapping: arrays.PrivateMapping) -> memoryview:
+    """Return another private mapping of the same file. Raises OSError if the file is gone."""
+    if mapping.is_programs:
+        return memoryview(arrays.map_private(mapping.file))
+    file = arrays.open_same(mapping.file, os.O_RDONLY)
+    try:
+        return _mapped_file(file, mapping.file.path)
+    finally:
+        os.close(file)
 
 
 class Content:
@@ -374,14 +387,14 @@ class Content:
         sizes = struct.unpack_from(f"={count}Q", content, HEAD.size)
         starts = _starts(sizes)
         self.parts = [content[start : start + size] for start, size in zip(starts, sizes, strict=True)]
-        self.whole = content[: starts[-1] + sizes[-1]]
+        self.whole: Any = content[: starts[-1] + sizes[-1]]
         """All bytes of the object. The file may be longer, if it was a spare file."""
 
     @classmethod
-    def of_part(cls, part: bytes) -> Content:
-        """Return a content with one part, without a copy of it. It has no `whole`."""
+    def of_parts(cls, parts: list[memoryview]) -> Content:
+        """Return a content without a copy of its parts. Its `whole` only has a length, slices and bytes."""
         content = cls.__new__(cls)
-        content.note, content.parts = 0, [memoryview(part)]
+        content.note, content.parts, content.whole = 0, parts, _Joined(parts)
         return content
 
     def load(self) -> Any:
@@ -399,15 +412,16 @@ class Content:
 
 def _mapped_file(file: int, path: str) -> memoryview:
     fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
-    if os.stat(path).st_ino != os.fstat(file).st_ino:  # before the lock, it could become a spare file
+    status = os.fstat(file)
+    if os.stat(path).st_ino != status.st_ino:  # before the lock, it could become a spare file
         raise FileNotFoundError(path)
     if len(_mapped) >= MAX_MAPPED:
-        content = bytearray(os.fstat(file).st_size)
+        content = bytearray(status.st_size)
         with open(file, "rb", closefd=False) as reader:
             reader.readinto(content)
         return memoryview(content)
-    mapped = _Mapping(file, 0, access=mmap.ACCESS_COPY)
-    mapped.path = path
+    mapped = arrays.PrivateMapping(file, 0, access=mmap.ACCESS_COPY)
+    mapped.file = arrays.File(path, arrays.identity_of(status))
     _mapped.add(mapped)
     return memoryview(mapped)
 
@@ -417,16 +431,26 @@ def content_of(name: str) -> Content:
     return Content(_path(name))
 
 
-def read(name: str) -> Any:
-    """Return the object from a file. Raises as `content_of` does."""
-    return content_of(name).load()
+def is_read(path: str) -> bool:
+    """Return whether a process has mapped a file."""
+    try:
+        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return False
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(file)
+    return False
 
 
 def offer(key: str, content: bytes) -> None:
     """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
     with (
         contextlib.suppress(OSError),
-        new_file(_path(f"{_new_name()}-{key}{OFFER}")) as (file, _),
+        new_file(_path(f"{new_name()}-{key}{OFFER}")) as (file, _),
     ):
         write_parts(file, [memoryview(content)])
 
@@ -441,45 +465,10 @@ def take_offer(key: str, path: str) -> bool:
     return False
 
 
-def is_own(name: str) -> bool:
-    return name.startswith(f"{_own_mark[0]}-")
-
-
-def hash_of(name: str) -> str:
-    """Return the hash of a file's object. Raises FileNotFoundError."""
-    return digest("".join(map(digest, content_of(name).parts)).encode())
-
-
-def sample_of(name: str) -> str:
-    """Return the hash of some bytes of a file's object. Raises FileNotFoundError.
-
-    This is fast, and tells most objects apart.
-    """
-    parts = content_of(name).parts
-    return digest(b"".join(part[:: len(part) // SAMPLE_BYTES | 1].tobytes() for part in parts))
-
-
 def digest(content: bytes | memoryview) -> str:
     """Return the BLAKE3 hash of a large content. SHA-256 would take longer than sending the content."""
     # The threads end with the call. The pool of `blake3.AUTO` would stay, and not survive a fork.
     return blake3(content, max_threads=2 if len(content) >= WRITABLE_BYTES else 1).hexdigest(16)
-
-
-class OwnFile:
-    """Removes a file when this object is garbage-collected."""
-
-    def __init__(self, name: str, written: Any = None) -> None:
-        """`written` is the object in the file."""
-        weakref.finalize(self, _remove_in, os.getpid(), name)
-        self.size = size(name)
-        if type(written).__module__ == "numpy":
-            with contextlib.suppress(TypeError, AttributeError):  # a view of bytes, or no array
-                sources[name] = weakref.ref(written if written.base is None else written.base)
-
-
-def _remove_in(pid: int, name: str) -> None:
-    if os.getpid() == pid:  # and not in a fork, whose parent still needs the file
-        remove(name)
 
 
 def size(name: str) -> int:
@@ -489,14 +478,13 @@ def size(name: str) -> int:
 
 def remove(name: str) -> None:
     """Remove a file; for a while it is a spare file. Objects that were read from it stay valid."""
-    sources.pop(name, None)
     with contextlib.suppress(FileNotFoundError):
         _rename_to_spare(_path(name), name)
 
 
 def make_spare(path: str) -> None:
     """Turn a file in another folder of shared memory into a spare file. Raises OSError."""
-    _rename_to_spare(path, _new_name())
+    _rename_to_spare(path, new_name())
 
 
 def _rename_to_spare(path: str, name: str) -> None:
@@ -539,7 +527,7 @@ def remove_own() -> None:
 
 
 def _path(name: str) -> str:
-    """Return a file's path. Raises FileNotFoundError for names that `write` does not return."""
+    """Return a file's path. Raises FileNotFoundError for names that `new_name` does not return."""
     path = folder()
     if path is None or "/" in name or name.startswith("."):
         raise FileNotFoundError(name)

@@ -13,7 +13,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client import tracing
-from ray_sched.client.calls.aliases import aliases_in
+from ray_sched.client.calls.aliases import CallableObjects
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
@@ -25,16 +25,18 @@ from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
+from ray_sched.client.transport.connection import READ_ATTEMPTS
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
-from ray_sched.code.captured import CONSTANTS, Captured, is_imported
+from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
-from ray_sched.wire.codec import check_name
+from ray_sched.wire.codec import WANTS_REASON, check_name
+from ray_sched.wire.message_types import ExecutorCounts
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -49,21 +51,12 @@ _BRIEF: Final = 200
 """If a map has at most this many items, its function is sent inside its calls."""
 
 
-def _shares_objects(function: Any, arguments: Sequence[Any]) -> bool:
-    """Return whether a callable and its arguments share an object, and so need one pickle.
-
-    An example is `submit(model.step, model.weights)`.
-    """
-    if CONSTANTS.issuperset(map(type, arguments)) or is_imported(function):
-        return False
-    return 0 in aliases_in((function, *arguments)).joined
-
-
 def _pack_item(
-    function: Any, call: Callable[..., Future[Any]], pack: Callable[[Sequence[Any]], R], item: Sequence[Any]
-) -> R | Callable[[], Future[Any]]:
+    objects: CallableObjects, call: Callable[..., Future[Any]], pack: Callable[[Sequence[Any]], R],
+    item: Sequence[Any],
+) -> R | Callable[[], Future[Any]]:  # fmt: skip
     """Pack an item as `BlockMaker.pack` does, unless it shares an object with the callable."""
-    return partial(call, *item) if _shares_objects(function, item) else pack(item)
+    return partial(call, *item) if objects.are_in(item) else pack(item)
 
 
 class OwnGroup(Protocol):
@@ -167,7 +160,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             assert client.submit(pow, 2, 10).result() == 1024
             ```
         """
-        if type(fn) not in _WITHOUT_OBJECTS and _shares_objects(fn, (*args, *kwargs.values())):
+        if type(fn) not in _WITHOUT_OBJECTS and CallableObjects(fn).are_in((*args, *kwargs.values())):
             fn, args = applying([fn]), (fn, *args)
         may_split = self.peer.splits_code and not kwargs and tracing.current() is None
         if may_split and (parts := self._closures.split(fn)) is not None:
@@ -250,8 +243,9 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             remote = remote.fixed(is_brief)
             blocks = remote.block_maker(chunk_size)
             if type(fn) not in _WITHOUT_OBJECTS:
-                remote = partial(self._call_item, fn, remote)
-                blocks = blocks and blocks._replace(pack=partial(_pack_item, fn, remote, blocks.pack))
+                objects = CallableObjects(fn)
+                remote = partial(self._call_item, fn, objects, remote)
+                blocks = blocks and blocks._replace(pack=partial(_pack_item, objects, remote, blocks.pack))
         mapped = MappedCalls(
             remote, iterables, blocks, is_fixed=is_fixed, chunk_size=chunk_size, errors=errors,
             timeout_s=timeout, ahead=buffersize, title=title,
@@ -263,8 +257,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         results = mapped.results()
         return with_progress(results, iterables) if progress else results
 
-    def _call_item(self, fn: Any, remote: Callable[..., Future[Any]], *item: Any) -> Future[Any]:
-        if _shares_objects(fn, item):
+    def _call_item(
+        self, fn: Any, objects: CallableObjects, remote: Callable[..., Future[Any]], *item: Any
+    ) -> Future[Any]:
+        if objects.are_in(item):
             remote, item = self._latest_functions.of(applying([fn])), (fn, *item)
         return remote(*item)
 
@@ -345,7 +341,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: connect again")
         if self.calls.leaving.has_left:
-            raise RuntimeError("cannot make calls after the interpreter's shutdown: make them before the end")
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown: make calls earlier")
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):
@@ -457,6 +453,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def joblib(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which joblib, and scikit-learn's `n_jobs`, use the executors.
 
+        [joblib and scikit-learn](joblib.md) has the details.
+
         Example:
             ```python
             with client.joblib():
@@ -466,6 +464,13 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         from ray_sched.client import joblib_backend
 
         return joblib_backend.config(self)
+
+    def count_executors(self) -> ExecutorCounts:
+        """Not for users: ask the scheduler how many executors the group has, and can have."""
+        _, *about = self._connection.request(
+            ports.CONNECT, [WANTS_REASON], "count the executors", self._timeout_s, attempts=READ_ATTEMPTS
+        )
+        return ExecutorCounts.parse(b"".join(about).decode())
 
     def __call__(self, graph: Any, keys: Any, /, **options: Any) -> Any:
         """Compute keys of a graph of [Dask](dask.md). Dask calls this for `compute(scheduler=client)`."""

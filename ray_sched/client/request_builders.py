@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Literal
 
+from ray_sched.blobs.own_files import Sharing
 from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError
@@ -123,7 +124,7 @@ def build_arguments(
     args: Sequence[Any],
     keywords: Mapping[str, Any] | None,
     needs: ArgumentDependencies,
-    shares: bool,
+    shares: Sharing | Literal[False],
     in_position: Sequence[str] = (),
 ) -> cb.Arguments:
     """Return the arguments of a function. For `what`, `needs` and `shares` see `add_arguments`.
@@ -163,7 +164,7 @@ def build_dag_call(
     needs: ArgumentDependencies,
     continuation: Continuation | None,
     following: cb.DagCall,
-    shares: bool,
+    shares: Sharing | Literal[False],
 ) -> cb.DagCall:
     """Return the arguments of a DAG and its continuations, which get the fields of `following`."""
     call = first = cb.DagCall()

@@ -6,6 +6,8 @@ a day, unless their program renews them. The client leaves a value to the schedu
 made while it existed.
 
 All clients of a process count, because any of them can send a value. `@ray_sched.function` has its own.
+
+A file with an argument of several calls becomes such a value if it goes to the store. Its calls hold it.
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from ray_sched.blobs.own_files import OwnFile
 from ray_sched.blobs.shared_files import digest
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.future import Future
@@ -80,23 +84,52 @@ class SharedValues:
         self._numbers = itertools.count()
         self._since: dict[str, int] = {}
         """By store key: calls with this `Future.number` or a lower one were made before the value existed."""
+        self._files: WeakValueDictionary[str, Shared[Any]] = WeakValueDictionary()
+        """The values with the files of arguments, by the hashes of these files."""
+        self._file_keys: set[str] = set()
+        self._uploading = threading.Lock()
+        self._is_closed = False
         self._pid = os.getpid()
         _of_clients[id(self)] = self
 
     def add(self, value: bytes) -> Shared[Any]:
         """Upload a serialized `Value`. Raises KvsError."""
-        number = next(self._numbers)
-        key = f"{SHARED_VALUES}{self._program}/{number}/{digest(value)}"
-        self._kvs.put_expiring(key, value, EXPIRES_S)
+        key = self._upload(value, digest(value))
         self._since[key] = next(Future.numbers)
         for each in _in_process():
             each._needs.add(key)
         shared: Shared[Any] = Shared(key)
         when_unused(shared, lambda: self._remove_after(key, self._users(key)))
+        return shared
+
+    def key_of(self, file: OwnFile) -> str:
+        """Return the store key of a file. Upload it unless its content is there. Raises KvsError, OSError."""
+        with self._uploading:
+            if (shared := self._files.get(file.hash)) is None:
+                key = self._upload(bytes(file.content().whole), file.hash)
+                shared = self._files[file.hash] = Shared(key)
+                self._file_keys.add(key)
+                when_unused(shared, partial(self._remove_file, key))
+            file.keeps.add(shared)
+            return shared.key
+
+    def forget_files(self) -> None:
+        """Upload the files again for further calls, because the store may have lost them."""
+        self._files = WeakValueDictionary()
+
+    def _upload(self, content: bytes, hash: str) -> str:
+        number = next(self._numbers)
         if not number:
             at_exit(self.close)
             self._connection.call_later(RENEW_S, self._renew)
-        return shared
+        key = f"{SHARED_VALUES}{self._program}/{number}/{hash}"
+        self._kvs.put_expiring(key, content, EXPIRES_S)
+        return key
+
+    def _remove_file(self, key: str) -> None:
+        self._file_keys.discard(key)
+        if not self._is_closed:  # calls go on after their client
+            self._kvs.remove_future(key)
 
     def keys(self) -> list[str]:
         """Return the store keys of the values that this process can send, including its parent's."""
@@ -104,7 +137,12 @@ class SharedValues:
 
     def close(self) -> None:
         """Remove the values that no call can use."""
+        self._is_closed = True
         with contextlib.suppress(RaySchedError):
+            if not self._unfinished():
+                self.forget_files()
+                while self._file_keys:
+                    self._kvs.remove(self._file_keys.pop())
             for key, since in self._since.copy().items():
                 if since > _last_job() and not self._users(key):
                     self._kvs.remove(key)
@@ -122,7 +160,7 @@ class SharedValues:
 
     def _renew(self) -> None:
         self._connection.call_later(RENEW_S, self._renew)
-        for key in [*self._since]:
+        for key in [*self._since, *self._file_keys]:
             self._kvs.put_future(key, LWW(1, b""), EXPIRES_S)  # it is older than the value, which stays
 
 

@@ -34,6 +34,8 @@ class StoredValues(Session):
         self._shared = SharedValues(
             contact.connection, contact.kvs, calls.program, calls.unfinished, calls.needs
         )
+        if contact.peer.takes_parts:
+            calls.large_arguments.reuse_with(self._shared)
 
     def _keys_in_use(self) -> Iterable[str]:
         return [*super()._keys_in_use(), *self._shared.keys()]

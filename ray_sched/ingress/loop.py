@@ -58,7 +58,7 @@ from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
-from ray_sched.wire import internal_pb2, message_types, ports
+from ray_sched.wire import internal_pb2, kinds, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.local_channels import LocalChannel
@@ -430,11 +430,16 @@ class IngressLoop:
         starts_ours = bool(config.ray_address or config.executors_on_host)
         are_all_ours = all(each.takes_runs for each in executors) if executors else starts_ours
         sessions = self.calls.owner.sessions.by_address.values()
+        present = sum(each.kind == kinds.CPU for each in executors)
+        on_host = max(present, config.executors_on_host - config.executor.gpu_count)
+        most = config.executor.max_count if config.ray_address else on_host
         is_true = {
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
             ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
             message_types.BLOCKS: True,
+            message_types.PARTS: True,
+            str(message_types.ExecutorCounts(present, most)): True,
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
             message_types.DURABLE: bool(config.kvs.path),
             message_types.OPTIONS + ",".join(options.NAMES): True,

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched import pickling
-from ray_sched.blobs import shared_files
+from ray_sched.blobs import own_files, shared_files
 from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
 from ray_sched.serialization import unpickling
@@ -89,14 +89,12 @@ _MAX_CHECKED = 100
 """Longer containers are not checked: pickling them takes long in any case."""
 
 
-def to_value(obj: Any, shares: bool = False, *, by_name: bool = False) -> cb.Value:
+def to_value(obj: Any, *, by_name: bool = False) -> cb.Value:
     """Return an object as a message: text as STRING, everything else pickled.
 
-    With `shares`, a large object goes to a file of shared memory (see `shared_files`). With `by_name`, the
-    reader has the program's modules (see `pickling`). Raises what pickling the object raises.
+    With `by_name`, the reader has the program's modules (see `pickling`). Raises what pickling the object
+    raises.
     """
-    if shares and may_be_large(obj) and (shared := shared_files.write(obj, by_name=by_name)):
-        return cb.Value(shared=shared)
     if type(obj) is str:
         try:
             return cb.Value(body=obj.encode(), type=cb.STRING)
@@ -134,7 +132,7 @@ def from_value(value: cb.Value) -> Any:
     cannot be read, for example because a module is missing here.
     """
     if value.shared:
-        return from_content(shared_files.content_of(value.shared))
+        return from_content(own_files.content_in(value))
     body = value.body
     if value.type == cb.DEFAULT:
         return _unpickle(body)

@@ -174,7 +174,7 @@ class Variable(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "items", "joined", "joint", "blob", "input")
+    __slots__ = ("body", "type", "whole", "error", "shared", "program", "sources", "named", "variables", "data_bytes", "setup", "annotation_names", "lines", "items", "joined", "joint", "blob", "input", "parts")
     class AnnotationNamesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +200,7 @@ class Value(_message.Message):
     JOINT_FIELD_NUMBER: _ClassVar[int]
     BLOB_FIELD_NUMBER: _ClassVar[int]
     INPUT_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
     body: bytes
     type: SerializerType
     whole: bool
@@ -218,7 +219,34 @@ class Value(_message.Message):
     joint: bytes
     blob: BlobRef
     input: str
-    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ...) -> None: ...
+    parts: _containers.RepeatedCompositeFieldContainer[Part]
+    def __init__(self, body: _Optional[bytes] = ..., type: _Optional[_Union[SerializerType, str]] = ..., whole: bool = ..., error: _Optional[_Union[RemoteError, _Mapping]] = ..., shared: _Optional[str] = ..., program: _Optional[str] = ..., sources: _Optional[bytes] = ..., named: _Optional[bytes] = ..., variables: _Optional[_Iterable[_Union[Variable, _Mapping]]] = ..., data_bytes: _Optional[int] = ..., setup: _Optional[bytes] = ..., annotation_names: _Optional[_Mapping[str, bytes]] = ..., lines: _Optional[_Iterable[_Union[SourceLines, _Mapping]]] = ..., items: _Optional[int] = ..., joined: _Optional[_Iterable[int]] = ..., joint: _Optional[bytes] = ..., blob: _Optional[_Union[BlobRef, _Mapping]] = ..., input: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+
+class Part(_message.Message):
+    __slots__ = ("content", "file", "index", "key", "range")
+    CONTENT_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    content: bytes
+    file: str
+    index: int
+    key: str
+    range: FileRange
+    def __init__(self, content: _Optional[bytes] = ..., file: _Optional[str] = ..., index: _Optional[int] = ..., key: _Optional[str] = ..., range: _Optional[_Union[FileRange, _Mapping]] = ...) -> None: ...
+
+class FileRange(_message.Message):
+    __slots__ = ("path", "identity", "offset", "size")
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    path: bytes
+    identity: str
+    offset: int
+    size: int
+    def __init__(self, path: _Optional[bytes] = ..., identity: _Optional[str] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
 
 class SourceLines(_message.Message):
     __slots__ = ("file", "first", "text", "functions")

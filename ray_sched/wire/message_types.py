@@ -4,7 +4,9 @@ A message of the original protocol has one part, and its port says what it is. O
 second part. Only `ANSWERS` is the first part, in the place of a call's id (see `answer_forms.py`).
 """
 
-from typing import Final
+from __future__ import annotations
+
+from typing import Final, NamedTuple
 
 # Requests to the scheduler's port for calls.
 SUBMIT: Final = b"ray_sched:submit"
@@ -40,8 +42,31 @@ GIVEN_VALUES: Final = "given-values"
 """In the connect reply: the group frees large arguments, and executors read them from the store."""
 BLOCKS: Final = "blocks"
 """In the connect reply: the group takes the items of a map in blocks."""
+PARTS: Final = "parts"
+"""In the connect reply: the group reads `Value.parts`."""
+EXECUTORS: Final = "executors="
+"""In the connect reply: the two numbers of `ExecutorCounts` follow, with a comma."""
 DURABLE: Final = "durable"
 """In the connect reply: jobs and schedules outlive the group, because `kvs.path` is set."""
 
 NONE_OPEN: Final = "none open"
 """The `response_id` in the reply to a `Cancellation` that has found no call that waits or runs."""
+
+
+class ExecutorCounts(NamedTuple):
+    """The executors of a group for functions that name no kind."""
+
+    present: int = 0
+    most: int = 0
+    """How many the group can have; 0 if no limit is known."""
+
+    @classmethod
+    def parse(cls, about: str) -> ExecutorCounts:
+        """Read the counts in a connect reply. Earlier versions have none."""
+        for word in about.split():
+            if word.startswith(EXECUTORS):
+                return cls(*map(int, word.removeprefix(EXECUTORS).split(",")[:2]))
+        return cls()
+
+    def __str__(self) -> str:
+        return f"{EXECUTORS}{self.present},{self.most}"

@@ -9,6 +9,7 @@ import pytest
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref
 from ray_sched.blobs.transfers import BlobServer, Fetcher
+from tests.blobs.files import write_file
 
 GONE = "tcp://nowhere token"
 
@@ -53,7 +54,7 @@ def test_a_value_comes_from_an_origin_or_else_from_the_store(reader, origin, kin
 
 
 def test_a_file_of_this_machine_comes_first(reader):
-    name = shared_files.write(content := os.urandom(100_000))
+    name = write_file(content := os.urandom(100_000))
     assert reader.open(Ref(Kind.ARGUMENT, name, [GONE], "key"), pytest.fail).load() == content
     shared_files.remove(name)
 

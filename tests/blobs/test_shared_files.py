@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, read, write
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from tests.blobs.files import read_file, write_file
 
 
 @pytest.mark.parametrize(
@@ -23,51 +24,46 @@ from ray_sched.blobs.shared_files import LARGE_BYTES, OwnFile, read, write
     ],
 )
 def test_a_large_object_comes_back(obj: Any) -> None:
-    file = write(obj)
+    file = write_file(obj)
     assert file
-    np.testing.assert_equal(read(file), obj)
+    np.testing.assert_equal(read_file(file), obj)
     shared_files.remove(file)
 
 
-def test_small_objects_need_no_file() -> None:
-    assert write({"a": np.ones(10), "b": b"x" * 1000}) == ""
-
-
 def test_arrays_are_private_and_outlive_their_file() -> None:
-    file = write(np.zeros(100_000))
+    file = write_file(np.zeros(100_000))
     assert file
-    one, other = read(file), read(file)
+    one, other = read_file(file), read_file(file)
     one[0] = 1
-    owner = OwnFile(file)
-    del owner
+    shared_files.remove(file)
     assert (one[0], other[0], other[-1]) == (1, 0, 0)
     with pytest.raises(FileNotFoundError):
-        read(file)
+        read_file(file)
 
 
 def test_used_files_are_written_again_but_not_while_somebody_reads_them() -> None:
     folder = shared_files.folder()
     assert folder is not None
     for _ in range(3):  # the second time the file is mapped, and the third time it is mapped already
-        name = write(np.full(1_000_000, 1.0))
+        name = write_file(np.full(1_000_000, 1.0))
         number = (folder / name).stat().st_ino
         shared_files.remove(name)
-    name = write(np.full(1_000_000, 2.0))
+    name = write_file(np.full(1_000_000, 2.0))
     assert (folder / name).stat().st_ino == number
-    array = read(name)
+    array = read_file(name)
     shared_files.remove(name)
-    other = write([np.full(1_000_000, 3.0), np.ones(10_000)])
+    other = write_file([np.full(1_000_000, 3.0), np.ones(10_000)])
     assert (folder / other).stat().st_ino != number
     assert np.all(array == 2.0)
-    large, small = read(other)
+    large, small = read_file(other)
     assert np.all(large == 3.0) and np.all(small == 1.0)
     del large, small
     shared_files.remove(other)
 
 
 def test_old_spare_files_are_removed_when_nobody_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    name = write(np.ones(1_000_000))
-    array = read(name)
+    name = write_file(np.ones(1_000_000))
+    array = read_file(name)
     shared_files.remove(name)
     folder = shared_files.folder()
     assert folder is not None
@@ -81,10 +77,10 @@ def test_old_spare_files_are_removed_when_nobody_reads_them(monkeypatch: pytest.
 
 
 def test_no_other_files_can_be_read() -> None:
-    file = write(np.zeros(100_000))
+    file = write_file(np.zeros(100_000))
     assert file
     with pytest.raises(FileNotFoundError):
-        read("../values/" + file)
+        read_file("../values/" + file)
     shared_files.remove(file)
 
 
@@ -94,9 +90,9 @@ def test_the_folder_is_made_again_if_somebody_removed_it(
     monkeypatch.setattr(shared_files, "shared_folder", lambda: tmp_path)
     shared_files.folder.cache_clear()
     try:
-        assert write(np.zeros(100_000))
+        assert write_file(np.zeros(100_000))
         shutil.rmtree(tmp_path / "values")
-        assert write(np.zeros(100_000))
+        assert write_file(np.zeros(100_000))
     finally:
         shared_files.folder.cache_clear()
 

@@ -29,6 +29,7 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
+from tests.blobs.files import read_file, write_file
 from tests.executor.bench import Bench
 
 IP = "127.0.0.1"
@@ -59,7 +60,7 @@ def use_full_memory() -> None:
         while True:
             file.write(bytes(4096))
     array = np.arange(100_000)
-    assert not shared_files.write(array)
+    assert not write_file(array)
     server = KvsServer(IP, Store(""))
     server.start()
     with KvsClient(IP, IP) as client:
@@ -114,7 +115,7 @@ def use_removed_memory() -> None:
             assert counters.count("key") is None
             cache.keep("key", lattice, content)
             assert files.names() == ["key"] and shared_folder() is not None
-            assert shared_files.read(shared_files.write(content)) == content
+            assert read_file(write_file(content)) == content
             mark.renew()
             assert is_near(f"tcp://{IP}:5000")
     server.stop()
@@ -199,18 +200,18 @@ def test_containers_that_share_memory_keep_to_their_own_values(
     assert ChangeCounters(IP).count("key") is None
     for process, name, content in written:
         subprocess.run(in_container("clean_up"), check=True)
-        assert shared_files.read(name)[0] == content
+        assert read_file(name)[0] == content
         process.communicate("end")
         subprocess.run(in_container("clean_up"), check=True)
         with pytest.raises(FileNotFoundError):
-            shared_files.read(name)
+            read_file(name)
 
 
 def hold_a_value() -> None:
     """Share a value until standard input ends. Then end as a killed process does."""
     counters = ChangeCounters(IP, is_store=True)
     content = os.urandom(8).hex()
-    sys.stdout.write(f"{os.getpid()} {shared_files.write([content, np.ones(100_000)])} {content}\n")
+    sys.stdout.write(f"{os.getpid()} {write_file([content, np.ones(100_000)])} {content}\n")
     sys.stdout.flush()
     sys.stdin.read()
     counters.close()

@@ -11,12 +11,14 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs import shared_files, transfers
+from ray_sched.blobs.own_files import Sharing
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import remove_files
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.blobs.files import read_file, write_file
 from tests.waiting import eventually
 
 
@@ -44,7 +46,7 @@ def test_only_who_has_the_token_gets_blobs(fetcher, monkeypatch):
     monkeypatch.setattr(transfers, "CHUNK_BYTES", 100_000)
     monkeypatch.setattr(transfers, "RANGE_BYTES", 300_000)
     content = os.urandom(1_000_000)
-    name = shared_files.write(content)
+    name = write_file(content)
     with contextlib.closing(
         BlobServer("127.0.0.1", None, shared_files.content_of, {"say": str.upper})
     ) as server:
@@ -86,7 +88,7 @@ def test_results_stay_until_the_last_user_of_their_folder_leaves(tmp_path, memor
 
 
 def test_spare_files_make_room_for_a_result(tmp_path, monkeypatch):
-    name = shared_files.write(np.arange(100_000))
+    name = write_file(np.arange(100_000))
     shared_files.remove(name)
     monkeypatch.setattr(
         ResultFolder, "_missing_bytes", lambda *_: len([*shared_files.folder().glob(f"{name}.*")])
@@ -148,5 +150,5 @@ os._exit(0)
 def test_objects_of_numpy_that_own_no_memory_can_be_arguments():
     for argument in (np.poly1d(np.ones(100_000)), np.frombuffer(bytes(800_000)), np.str_("x" * 100_000)):
         needs, arguments = ArgumentDependencies(), cb.Arguments()
-        add_arguments(arguments, "call", [argument], needs, shares=True, by_name=False)
-        assert np.all(shared_files.read(arguments.values[0].shared) == argument)
+        add_arguments(arguments, "call", [argument], needs, shares=Sharing(), by_name=False)
+        assert np.all(read_file(arguments.values[0].shared) == argument)

@@ -507,7 +507,7 @@ def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Mach
         return [
             name
             for name in os.listdir(shared_files.folder())
-            if shared_files.is_own(name) and "." not in name
+            if name.startswith(f"{os.getpid()}-") and "." not in name
         ]
 
     before = files()

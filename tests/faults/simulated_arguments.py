@@ -44,10 +44,13 @@ def _prepare(arguments: Any, call: OpenCall, prepare: Any = LargeArguments.prepa
     files.in_files = in_files
 
 
-_FILES: Final = SimpleNamespace(content_of=lambda name: SimpleNamespace(whole=name.encode()))
+def _file(name: str) -> Any:
+    return SimpleNamespace(size=0, is_reused=False, content=lambda: SimpleNamespace(whole=name.encode()))
+
+
 STAND_INS: Final = (
     (large_arguments, "without_files", _without_files),
-    (large_arguments, "shared_files", _FILES),
+    (large_arguments, "own_files", SimpleNamespace(named=_file)),
     (LargeArguments, "prepare", _prepare),
     (LargeArguments, "_in_thread", _in_thread),
     (LargeArguments, "_may_wait", lambda arguments: arguments._connection.may_wait),

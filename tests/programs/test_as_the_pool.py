@@ -146,7 +146,7 @@ client = ray_sched.connect()
 print(client.submit(abs, -1).result())
 """
     program.write({"main.py": main})
-    assert program.run().startswith("1\ncannot make calls after the interpreter's shutdown")
+    assert program.run().startswith("1\ncannot schedule new futures after interpreter shutdown")
 
 
 def test_a_map_refuses_a_chunksize_below_one(group: str) -> None:

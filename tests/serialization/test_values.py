@@ -38,6 +38,7 @@ from ray_sched.serialization.values import (
     to_value,
 )
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.blobs.files import as_argument
 
 ARRAYS = json.loads((Path(__file__).parents[1] / "wire" / "arrays.json").read_text())
 """Messages of an original client, and what they mean."""
@@ -269,14 +270,14 @@ class Unloadable:
 @pytest.mark.parametrize(("body", "error"), [(b"", EOFError), (b"?", pickle.UnpicklingError)])
 def test_an_error_while_unpickling_is_not_taken_for_raw_bytes(body: bytes, error: type, size: int) -> None:
     with pytest.raises(BadMessageError, match=error.__name__) as raised:
-        from_value(to_value(Unloadable(body, size), shares=True))
+        from_value(as_argument(Unloadable(body, size)))
     assert type(raised.value.__cause__) is error
 
 
 @pytest.mark.parametrize("sizes", [[10], [100_000], [10, 100_000]])
 def test_a_read_only_array_arrives_writable_whatever_its_size(sizes: list[int]) -> None:
     arrays = [np.frombuffer(bytes(size), "u1").reshape(2, -1).T for size in sizes]
-    first, again = from_value(to_value((arrays, arrays[0]), shares=True))
+    first, again = from_value(as_argument((arrays, arrays[0])))
     assert again is first[0]
     for array, sent in zip(first, arrays, strict=True):
         array.fill(1)

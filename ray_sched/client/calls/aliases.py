@@ -7,10 +7,12 @@ their own: the scheduler finds references in those, and other machines cache the
 from __future__ import annotations
 
 import contextlib
+import copyreg
 import enum
 import pickle
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +23,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import own_modules
+from ray_sched.serialization import arrays, own_modules
 
 SMALL_BYTES: Final = 4096
 _ALONE: Final = CONSTANTS | {Future, JobFuture, Shared, CloudburstReference}
@@ -67,6 +69,29 @@ def aliases_in(arguments: Sequence[Any]) -> Aliases:
     return Aliases(sorted(joined), small)
 
 
+class CallableObjects:
+    """The objects of a callable, such as a bound method. A map finds them once, for all its items."""
+
+    def __init__(self, function: Any) -> None:
+        self._function = function
+
+    @cached_property
+    def _objects(self) -> Mapping[int, tuple[int, Any]]:
+        return {} if is_imported(self._function) else _objects_in(self._function)[0]
+
+    def are_in(self, arguments: Sequence[Any]) -> bool:
+        """Return whether the callable and these arguments have an object in common, and so need one pickle.
+
+        An example is `submit(model.step, model.weights)`.
+        """
+        for argument in arguments:
+            if type(argument) not in _ALONE and (own := self._objects):
+                objects = _objects_in(argument)[0]
+                if any(_has_state(objects[key][1]) for key in own.keys() & objects.keys()):
+                    return True
+        return False
+
+
 class _Counter:
     """A file that only counts."""
 
@@ -81,15 +106,32 @@ def _objects_in(argument: Any) -> tuple[Mapping[int, tuple[int, Any]], bool]:
     kind, itself = type(argument), {id(argument): (0, argument)}
     if kind in (list, tuple) and CONSTANTS.issuperset(map(type, argument)):
         return itself, False
-    if kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not argument.dtype.hasobject:
+    if arrays.is_array(argument):
         return itself, False
-    for make in (pickle.Pickler, cloudpickle.Pickler):  # the first is faster, but refuses lambdas
+    for make in (_plain_pickler, _AnyPickler):  # the first is faster, but refuses lambdas
         with contextlib.suppress(Exception):  # sending the argument reports the error
             pickler = make(file := _Counter(), 5, buffer_callback=_leave_out)
             pickler.dump(argument)
             memo = pickler.memo.copy()
             return memo, file.size < SMALL_BYTES and all([type(each) in _DATA for _, each in memo.values()])
     return itself, False
+
+
+def _plain_pickler(*args: Any, **keywords: Any) -> pickle.Pickler:
+    pickler = pickle.Pickler(*args, **keywords)
+    if kinds := arrays.classes():
+        pickler.dispatch_table = copyreg.dispatch_table | dict.fromkeys(kinds, _without_values)
+    return pickler
+
+
+class _AnyPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def reducer_override(self, obj: Any) -> Any:
+        return _without_values(obj) if arrays.is_array(obj) else super().reducer_override(obj)
+
+
+def _without_values(array: Any) -> Any:
+    """Reduce an array without reading it: NumPy would copy a memmap, and an array with gaps."""
+    return (int, ()) if arrays.is_array(array) else array.__reduce_ex__(5)
 
 
 def _leave_out(buffer: pickle.PickleBuffer) -> bool:

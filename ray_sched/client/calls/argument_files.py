@@ -6,17 +6,21 @@ got the same bytes for another call.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 import weakref
-from typing import Any, Final
+from typing import Any, Final, Literal
 
-from ray_sched.blobs import shared_files
+from ray_sched.blobs import own_files, shared_files
+from ray_sched.blobs.own_files import Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
 
 MAX_SAMPLES: Final = 16
+_REUSING: Final = Sharing(reuses=True)
+_FOR_STORE: Final = Sharing(reuses=True, for_store=True)
 
 
 class ArgumentFiles:
@@ -25,6 +29,10 @@ class ArgumentFiles:
         self._is_near = is_near
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
+        self.may_travel = not is_near
+        """Whether the files are likely to go to another machine."""
+        self.reuses = False
+        """Whether calls may have parts of their arguments in common."""
         self.origin = ""
         """Where executors on other machines find the files; empty until there is a large value."""
         self._server: BlobServer | None = None
@@ -32,30 +40,37 @@ class ArgumentFiles:
         self._sources: dict[str, weakref.ref[Any] | None] = {}
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
 
-    def may_use_files(self, options: Options, is_stored: bool) -> bool:
-        """Return whether a call's large arguments may be in files.
+    def may_use_files(self, options: Options, is_stored: bool) -> Sharing | Literal[False]:
+        """Return how a call keeps its large arguments; False if they are in its message at first.
 
-        Files end with this program, so calls for which other programs may wait avoid them.
+        Files and shared values end with this program, so calls for which other programs may wait avoid them.
         """
-        is_for_others = is_stored or options.key is not None
-        return self.in_files and not options.detached and (self._is_near or not is_for_others)
+        if options.detached:
+            return False
+        if is_stored or options.key is not None:
+            return Sharing() if self.in_files and self._is_near else False
+        if self.in_files:
+            return _REUSING if self.reuses else Sharing()
+        may_wait_for_store = asyncio._get_running_loop() is None
+        return _FOR_STORE if self.reuses and may_wait_for_store else False
 
     def serve(self) -> None:
         with self._lock, contextlib.suppress(OSError):
             if self._ip and self.in_files and self._server is None:
-                verbs = {"sample": self._sample, "whole": lambda name: shared_files.hash_of(_own(name))}
+                verbs = {"sample": self._sample, "whole": lambda name: own_files.named(name).hash}
                 self._server = BlobServer(
-                    self._ip, None, lambda name: shared_files.content_of(_own(name)), verbs,
+                    self._ip, None, lambda name: own_files.named(name).content(), verbs,
                     shared_files.remove_spare,  # this machine may have no executor that does it
                 )  # fmt: skip
                 self.origin = self._server.origin
 
     def _sample(self, name: str) -> str:
         """Return the hash of a file's sample, then those of earlier files whose arrays are gone."""
-        sample = shared_files.sample_of(_own(name))
-        in_calls = set(map(id, shared_files.sources.copy().values()))
+        self.may_travel = True
+        sample = own_files.named(name).sample
+        in_calls = set(map(id, own_files.sources.copy().values()))
         earlier = [each for each in self._sources.items() if each[0] != sample][-MAX_SAMPLES:]
-        self._sources = dict([*earlier, (sample, shared_files.sources.get(name))])
+        self._sources = dict([*earlier, (sample, own_files.sources.get(name))])
         gone = [
             each for each, source in earlier if source and source() is None and id(source) not in in_calls
         ]
@@ -68,9 +83,3 @@ class ArgumentFiles:
         self.stop_using()
         if self._server is not None:
             self._server.close()
-
-
-def _own(name: str) -> str:
-    if not shared_files.is_own(name):
-        raise FileNotFoundError(name)
-    return name

@@ -1,6 +1,6 @@
 """The arguments in a call's message.
 
-Small values are in the message. Large ones are in shared memory, if the scheduler is on this machine. A
+Small values are in the message. Large ones are in files, which calls share: see `blobs/own_files.py`. A
 future of another call, at any depth, becomes a name: see `inputs.py`. Arguments that have an object in common
 share a pickle: see `aliases.py`.
 """
@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
-from ray_sched.blobs.shared_files import OwnFile, content_of, write
+from ray_sched.blobs import own_files
+from ray_sched.blobs.own_files import OwnFile, Sharing
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
@@ -19,8 +20,12 @@ from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import BadMessageError, OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
-from ray_sched.serialization.values import from_value, to_value
+from ray_sched.serialization import arrays
+from ray_sched.serialization.values import from_value, may_be_large, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
+
+REUSED_DIVISOR: Final = 64
+"""Reused bytes take no memory. They count a little, since comparing them delays the first result of a map."""
 
 Given = cb.Arguments | cb.DagCall
 """The arguments of a function, or of a DAG and its continuations."""
@@ -29,7 +34,9 @@ Given = cb.Arguments | cb.DagCall
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = ("by_name", "files", "futures", "must_wait", "refusals", "stand_ins", "takes_aliases")
+    __slots__ = (
+        "by_name", "files", "futures", "must_wait", "new_bytes", "refusals", "stand_ins", "takes_aliases",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
@@ -45,12 +52,27 @@ class ArgumentDependencies:
         self.refusals = 0
         """How often the scheduler lacked an input. After the second time, large results are sent, too."""
         self.files: list[OwnFile] = []
-        """The files in shared memory that hold large arguments."""
+        """The files that hold large arguments."""
+        self.new_bytes = 0
+        """The size of those files that no earlier call had."""
 
     @property
     def size(self) -> int:
         """The bytes in files."""
-        return sum(file.size for file in self.files)
+        return sum(file.size for file in {*self.files})
+
+    @property
+    def weight(self) -> int:
+        """The bytes that count towards a limit of bytes in flight."""
+        return self.new_bytes + (self.size - self.new_bytes) // REUSED_DIVISOR if self.files else 0
+
+    def in_files(self, obj: Any, sharing: Sharing, by_name: bool) -> cb.Value | None:
+        """Put an object into files, as `own_files.write` does, and hold them."""
+        if (written := own_files.write(obj, sharing, by_name=by_name)) is None:
+            return None
+        self.files += written.files
+        self.new_bytes += written.new_bytes
+        return written.value
 
     def name_of(self, future: Future[Any]) -> str:
         name = future.id
@@ -63,35 +85,44 @@ NO_DEPENDENCIES: Final = ArgumentDependencies()
 
 
 def add_arguments(
-    arguments: cb.Arguments, what: str, given: Any, needs: ArgumentDependencies, shares: bool, by_name: bool
+    arguments: cb.Arguments,
+    what: str,
+    given: Any,
+    needs: ArgumentDependencies,
+    shares: Sharing | Literal[False],
+    by_name: bool,
 ) -> None:
     """Add Python objects to a message, and what they need to `needs`. Raises BadMessageError.
 
-    With `shares`, large objects go to shared memory. For `by_name` see `pickling`. `what` names the call in
+    With `shares`, large objects go to files. For `by_name` see `pickling`. `what` names the call in
     errors.
     """
     if not isinstance(given, (list, tuple)):
         raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
     needs.by_name &= by_name
-    token = placeholders.naming.set(needs.name_of)
+    token, files_token = placeholders.naming.set(needs.name_of), arrays.in_arguments.set(True)
     try:
         _add_arguments(arguments, what, given, needs, shares, by_name)
     finally:
         placeholders.naming.reset(token)
+        arrays.in_arguments.reset(files_token)
 
 
 def _add_arguments(
-    arguments: cb.Arguments, what: str, given: Any, needs: ArgumentDependencies, shares: bool, by_name: bool
+    arguments: cb.Arguments,
+    what: str,
+    given: Any,
+    needs: ArgumentDependencies,
+    shares: Sharing | Literal[False],
+    by_name: bool,
 ) -> None:
     joined, small = aliases_in(given)
-    first, file = len(arguments.values), ""
+    first, file = len(arguments.values), None
     if joined and shares and not all(place in small for place in joined):
         with contextlib.suppress(Exception):  # the loop finds out which argument it is
-            file = write(tuple(given[place] for place in joined), by_name=by_name)
-    if file:
-        needs.files.append(OwnFile(file))
+            file = needs.in_files(tuple(given[place] for place in joined), shares, by_name)
     for place, argument in enumerate(given):
-        if file and place in joined:
+        if file is not None and place in joined:
             arguments.values.add()
             continue
         if isinstance(argument, Future) and argument.key is None:
@@ -101,21 +132,23 @@ def _add_arguments(
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
                 obj = CloudburstReference(obj.key)
-            value = to_value(obj, shares and place not in small and place not in joined, by_name=by_name)
+            value = None
+            if shares and place not in small and place not in joined and may_be_large(obj):
+                value = needs.in_files(obj, shares, by_name)
+            if value is None:
+                value = to_value(obj, by_name=by_name)
         except OtherPythonError:
             raise
         except Exception as error:
             raise BadMessageError(
                 f"{what}: argument {place + 1} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
-        if shares and value.shared:
-            needs.files.append(OwnFile(value.shared, obj))
         arguments.values.append(value)
     if joined:
         value = arguments.values[first + joined[0]]
         value.joined.extend(place - joined[0] for place in joined[1:])
-        if file:
-            value.shared = file
+        if file is not None:
+            value.MergeFrom(file)
         else:
             value.joint = to_value(tuple(given[place] for place in joined), by_name=by_name).body
 
@@ -143,7 +176,7 @@ def without_files(header: Header, arguments: bytes) -> bytes:
 def put_nested_results(arguments: cb.Arguments, by_name: bool) -> None:
     """Replace the futures within pickles by what `placeholders.reading` returns."""
     for place, value in enumerate(arguments.values):
-        pickled = bytes(content_of(value.shared).parts[0]) if value.shared else value.joint or value.body
+        pickled = bytes(own_files.content_in(value).parts[0]) if value.shared else value.joint or value.body
         if placeholders.__name__.encode() in pickled:
             _pickle_again(arguments.values, place, by_name)
 
@@ -153,7 +186,9 @@ def _pickle_again(values: Sequence[cb.Value], place: int, by_name: bool) -> None
     first = values[place]
     loaded = from_value(cb.Value(body=first.joint) if first.joint else first)
     first.shared = ""
-    if first.joined:
-        first.joint = to_value(loaded, by_name=by_name).body
-    for offset, obj in zip((0, *first.joined), loaded if first.joined else (loaded,), strict=True):
-        values[place + offset].MergeFrom(to_value(obj, by_name=by_name))
+    first.ClearField("parts")
+    with placeholders.using(arrays.in_arguments, True):
+        if first.joined:
+            first.joint = to_value(loaded, by_name=by_name).body
+        for offset, obj in zip((0, *first.joined), loaded if first.joined else (loaded,), strict=True):
+            values[place + offset].MergeFrom(to_value(obj, by_name=by_name))

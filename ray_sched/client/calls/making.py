@@ -332,7 +332,7 @@ class CallMaker:
             call.has_files = True
             call.change_header(has_files=True, origin=self._files.origin)
         serialized = given.SerializeToString()
-        call.future.argument_bytes = len(serialized) + call.dependencies.size
+        call.future.argument_bytes = len(serialized) + call.dependencies.weight
         return serialized
 
     # --- jobs ---

@@ -7,6 +7,9 @@
 | the message | they are not very large, the store does not take them, or this thread must not wait for it |
 
 `OpenCall.arguments` stay as they were made. Only what is sent names the store.
+
+In the store, a file of one call belongs to that call, and the scheduler frees it. A file that several calls
+name is a shared value, which this program frees.
 """
 
 from __future__ import annotations
@@ -15,18 +18,21 @@ import asyncio
 import contextlib
 import itertools
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs import shared_files
+from ray_sched.blobs import own_files, shared_files
+from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.calls.arguments import Given, arguments_in, without_files
 from ray_sched.client.calls.open_call import OpenCall, SentArguments
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
 from ray_sched.client.peers.peer import Peer
+from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.transport.connection import Connection, OnReply
 from ray_sched.config import SchedulerConfig
 from ray_sched.core.calls.blobs import STORED_S
@@ -39,11 +45,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
-STORED_BYTES: Final = 1 << 20
-"""A smaller argument that has no file stays in the message: the store would cost each call a round trip.
-
-For jobs on disk, the limit is `LARGE_BYTES`.
-"""
+LATEST_S: Final = 10.0
+"""How long the files of the latest call outlive it, so that the next call need not send them again."""
 AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 
@@ -65,6 +68,13 @@ class LargeArguments:
         self._numbers = itertools.count()
         self._moving = threading.RLock()
         self._thread = ThreadPoolExecutor(1, "arguments")
+        self._shared: SharedValues | None = None
+        self._latest: list[OwnFile] = []
+        self._latest_until, self._has_timer = 0.0, threading.Lock()
+
+    def reuse_with(self, shared: SharedValues) -> None:
+        """Let calls have parts of their arguments in common."""
+        self._shared, self._files.reuses = shared, True
 
     # --- moving ---
 
@@ -78,7 +88,10 @@ class LargeArguments:
         # If it is sent again, the scheduler may have the earlier message, and ignore this one.
         may_be_in_use = call.large is not None and call.large.needs_program and not self._is_leaving
         call.large = large = SentArguments(call, stored_bytes)
-        if call.has_files and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
+        if large.files and (self._files.may_travel or any(file.is_reused for file in large.files)):
+            self._keep_latest(large.files)
+        is_readable = call.has_files and not any(file.is_for_store for file in large.files)
+        if is_readable and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
             return
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
         may_store = self._peer.is_durable or not call.options.detached
@@ -87,6 +100,18 @@ class LargeArguments:
         large.needs_program = large.is_in_files
         if large.keys:
             call.change_header(has_files=True)
+
+    def _keep_latest(self, files: list[OwnFile]) -> None:
+        self._latest, self._latest_until = files, time.monotonic() + LATEST_S
+        if self._has_timer.acquire(blocking=False):
+            self._connection.call_later(LATEST_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if (left_s := self._latest_until - time.monotonic()) > 0:
+            self._connection.call_later(left_s, self._on_timer)
+        else:
+            self._latest = []
+            self._has_timer.release()
 
     def leave(self, calls: list[OpenCall]) -> list[SentArguments]:
         """Use no further files, and return the arguments that have to move before the program ends.
@@ -104,6 +129,8 @@ class LargeArguments:
     def replace(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
         """Give the scheduler arguments that need nothing of this program. Raises RaySchedError, OSError."""
         self._files.stop_using()
+        if not to_store and self._shared is not None:
+            self._shared.forget_files()
         with self._moving:
             if large.is_in_files or not to_store:
                 self._move(large, to_store=to_store and self._may_wait())
@@ -164,24 +191,37 @@ class LargeArguments:
         given: Given = (cb.DagCall if header_of(large.header).is_dag else cb.Arguments).FromString(large.own)
         for arguments in arguments_in(given).values():
             for place, value in enumerate(arguments.values):
-                if value.shared:
-                    self._put(large, value, bytes(shared_files.content_of(value.shared).whole))
+                if value.parts:
+                    names = {part.file for part in value.parts if part.file}
+                    keys = {name: self._put_file(large, name) for name in names}
+                    for part in value.parts:
+                        part.key = keys.get(part.file, "")
+                    value.blob.key = IN_PARTS
+                elif value.shared:
+                    value.blob.key = self._put_file(large, value.shared)
                 elif len(body := value.joint or value.body) >= large.stored_bytes:
-                    self._put(large, value, shared_files.joined([memoryview(body)]))
+                    value.blob.key = self._put(large, shared_files.joined([memoryview(body)]))
+                    value.shared = value.blob.key.removeprefix(GIVEN)
                     if value.joint:  # one pickle has them all
                         value.type = cb.DEFAULT
                     value.body = value.joint = b""
                     for offset in value.joined:
                         arguments.values[place + offset].body = b""
-        return given.SerializeToString() if large.keys else large.own
+        return given.SerializeToString() if large.keys or large.has_files else large.own
 
-    def _put(self, large: SentArguments, value: cb.Value, content: bytes) -> None:
-        if len(content) > MAX_VALUE_BYTES:
-            raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
-        name = f"{large.id}-{next(self._numbers)}"
-        large.keys.append(GIVEN + name)
-        self._kvs.put_expiring(GIVEN + name, content, STORED_S)
-        value.shared, value.blob.key = value.shared or name, GIVEN + name
+    def _put_file(self, large: SentArguments, name: str) -> str:
+        file = own_files.named(name)
+        _check_size(file.size)
+        if file.is_reused and self._shared is not None:
+            return self._shared.key_of(file)
+        return self._put(large, bytes(file.content().whole))
+
+    def _put(self, large: SentArguments, content: bytes) -> str:
+        _check_size(len(content))
+        key = f"{GIVEN}{large.id}-{next(self._numbers)}"
+        large.keys.append(key)
+        self._kvs.put_expiring(key, content, STORED_S)
+        return key
 
     # --- freeing ---
 
@@ -228,6 +268,12 @@ class LargeArguments:
         self._thread.shutdown(wait=False)
         self._files.close()
         self.held.clear()
+        self._latest = []
+
+
+def _check_size(size: int) -> None:
+    if size > MAX_VALUE_BYTES:
+        raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
 
 
 def fits_in_message(large: SentArguments) -> bool:

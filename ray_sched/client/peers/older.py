@@ -22,7 +22,7 @@ from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS
+from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS, PARTS
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
@@ -56,6 +56,7 @@ def peer_of(about: str) -> Peer:
     kind = Peer if ONLY_OURS in words else MixedPeer
     peer = kind(named[0], is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
     peer.takes_blocks = BLOCKS in words
+    peer.takes_parts = PARTS in words and ONLY_OURS in words
     return peer
 
 

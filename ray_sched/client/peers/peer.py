@@ -51,6 +51,8 @@ class Peer:
     """Whether the scheduler finds inputs whose names are not their ids."""
     takes_blocks = False
     """Whether the scheduler takes the items of a map in blocks."""
+    takes_parts = False
+    """Whether the executors read arguments that name the files of other calls."""
 
     def __init__(
         self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True

@@ -48,7 +48,8 @@ def given_in(header: Header, arguments: bytes) -> Given | None:
         values = [
             value for each in header.parse_arguments(arguments) for value in each.values if value.shared
         ]
-    keys = frozenset(value.blob.key for value in values if value.blob.key.startswith(GIVEN))
+    named = [value.blob.key for value in values] + [part.key for value in values for part in value.parts]
+    keys = frozenset(key for key in named if key.startswith(GIVEN))
     return Given(keys, not all(value.blob.key for value in values)) if values else None
 
 

@@ -5,8 +5,8 @@ the arguments of `functools.partial`, default values, and variables of enclosing
 a copy of these. Large arrays share their memory with the copy until one of them is written to.
 
 What exists once in a process stays from call to call: modules, classes, global variables, and results that
-`functools.cache` keeps. So do default values that are global variables, and sentinels. A function
-with `setup` keeps everything.
+`functools.cache` keeps. So do default values that are global variables, sentinels, and memmaps
+that write to their files. A function with `setup` keeps everything.
 
 Objects of more than `MAX_BYTES` besides arrays, such as a model, may take long to load. So the next call uses
 the same copy again, if its pickle shows that it has not changed.
@@ -43,6 +43,7 @@ from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
 from ray_sched.pickling import installed_variable
+from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
 
@@ -224,6 +225,8 @@ def _stays(obj: Any) -> bool:
     kind = type(obj)
     if kind is object:  # a sentinel
         return True
+    if arrays.is_array(obj):
+        return arrays.writes_to_file(obj)
     if kind is Served:
         return obj.setup is not None
     if kind in (str, bytes):

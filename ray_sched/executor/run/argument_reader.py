@@ -8,7 +8,7 @@ from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
-from ray_sched.blobs import shared_files
+from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.executing.events import Run
@@ -28,6 +28,7 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -106,7 +107,7 @@ class ArgumentReader:
 
         The caller does not hold the lock. Raises what unpickling raises.
         """
-        return self._objects(request.arguments().values[:], request)
+        return loads_arguments(request._arguments) or self._objects(request.arguments().values[:], request)
 
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
         try:
@@ -212,20 +213,29 @@ class ArgumentReader:
     def _check_files(self, request: RunRequest) -> None:
         """Open the files of all functions of a chain, so that none is missing after the first one has run."""
         values = [value for each in request.all_arguments() for value in each.values if value.shared]
-        request.files = {value.shared: self._content(value, request) for value in values}
+        request.files = {_name_of(value): self._content(value, request) for value in values}
 
     def _file(self, value: cb.Value, request: RunRequest) -> Any:
-        content = request.files.get(value.shared) or self._content(value, request)
+        content = None
+        if isinstance(request.files, dict):  # an equal value gets a mapping of its own
+            content = request.files.pop(_name_of(value), None)
+        content = content or self._content(value, request)
         if value.type != cb.DEFAULT:  # only a pickle is read in place
             return from_value(cb.Value(type=value.type, body=bytes(content.parts[0])))
         argument = content.load()
-        content.map_ahead()
+        if not value.parts:  # a call often reads only a little of what many share
+            content.map_ahead()
         self._files.append(content)
         return argument
 
     def _content(self, value: cb.Value, request: RunRequest) -> shared_files.Content:
+        def content_of(name: str, key: str) -> shared_files.Content:
+            return self._blobs.open(Ref.of_argument(name, key, request.header.fields.origin))
+
         try:
-            return self._blobs.open(Ref.of_argument(value, request.header.fields.origin))
+            if value.parts:
+                return own_files.assembled(value, lambda part: content_of(part.file, part.key))
+            return content_of(value.shared, value.blob.key)
         except TimedOutError as error:  # the store is away
             raise NoInputError(value.shared, b"") from error
         except (OSError, ValueError) as error:
@@ -278,6 +288,11 @@ class ArgumentReader:
             if reference.deserialize:
                 self._cache.keep(key, lattice, value)
         return _unless_error(key, value)
+
+
+def _name_of(value: cb.Value) -> str:
+    """Return what identifies the content of a value in files."""
+    return shared_files.digest(value.SerializeToString()) if value.parts else value.shared
 
 
 def _unless_error(key: str, value: Any) -> Any:

@@ -22,6 +22,7 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
 from ray_sched.core.calls.blobs import BLOBS, STORED_S
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
@@ -117,6 +118,8 @@ class MachineBlobs:
         """Let one executor of this machine fetch a value, while the others wait."""
         if ref.kind is Kind.VARIABLE:
             return self.cache.constant(ref.name, write)
+        if ref.kind is Kind.ARGUMENT and ref.key.startswith(SHARED_VALUES):  # it ends with the hash
+            return self.cache.constant(ref.key.rpartition("/")[2], write)
         if ref.kind is Kind.ARGUMENT:
             return self._copy_argument(ref, write) if ref.origins else None
         for folder in self._folders():

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ray_sched.blobs.own_files import Sharing
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.calls.arguments import ArgumentDependencies, without_files
 from ray_sched.client.request_builders import build_arguments
@@ -43,7 +44,9 @@ def test_arguments_are_joined_if_they_have_an_object_in_common(arguments: Any, j
 def test_joined_arguments_keep_references_hashes_and_a_form_for_original_executors(weights: Any) -> None:
     needs = ArgumentDependencies()
     joined, apart = (
-        build_arguments("f", "f", (weights, CloudburstReference("key")), {"state": {"w": other}}, needs, True)
+        build_arguments(
+            "f", "f", (weights, CloudburstReference("key")), {"state": {"w": other}}, needs, Sharing()
+        )
         for other in (weights, [*weights])
     )
     assert [*joined.values[0].joined] == [2] and references_of(joined.values) == ["key"]

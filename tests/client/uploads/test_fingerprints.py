@@ -15,10 +15,11 @@ from ray_sched.client.uploads.fingerprints import fingerprint_of, hash_arguments
 from ray_sched.code.captured import Captured
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.blobs.files import as_argument
 
 
 def hash_of(*args: Any, shares: bool = False, **keywords: Any) -> bytes:
-    values = [to_value(argument, shares) for argument in (*args, *keywords.values())]
+    values = [(as_argument if shares else to_value)(argument) for argument in (*args, *keywords.values())]
     call = cb.FunctionCall(arguments=cb.Arguments(values=values, keywords=keywords))
     hash_arguments(call.arguments)
     return call.arguments.hash
