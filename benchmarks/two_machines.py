@@ -15,12 +15,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 import ray_sched
-from benchmarks.bench import Result
+from benchmarks import grid_search
+from benchmarks.bench import Check, Result
 from benchmarks.users import EXECUTORS, array_ms, compare, increment, p50_ms, results, total_ms
 
 NAME: Final = "two machines"
 ARRAY_BYTES: Final = 50_000_000
+MOST_COPIES: Final = 1.1
+"""The indexes of the folds travel, too."""
 HERE, THERE = "10.9.0.1", "10.9.0.2"
 ISOLATED: Final = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")
 SET_UP: Final = f"""
@@ -60,7 +65,8 @@ def _rows() -> Iterator[Result]:
 
     subprocess.run(["sh", "-ec", SET_UP], check=True)
     ray.init(f"{HERE}:6379", _node_ip_address=HERE, log_to_driver=False, configure_logging=False)
-    ours, task = ray_sched.connect(THERE).function(increment), ray.remote(lambda x: x + 1)
+    client = ray_sched.connect(THERE)
+    ours, task = client.function(increment), ray.remote(lambda x: x + 1)
 
     yield compare(
         f"{NAME}: one call, p50",
@@ -85,6 +91,22 @@ def _rows() -> Iterator[Result]:
         },
         rounds=9,
     )
+    copies = {"ours": _copies_sent(client.joblib), "Ray": _copies_sent(grid_search.ray_backend)}
+    yield Result(
+        f"{NAME}: {grid_search.NAME}",
+        1,
+        checks=(Check("times the data", copies["ours"], MOST_COPIES, at_least=False),),
+        notes=(
+            "sent over the link: " + ", ".join(f"{name} {each:.2f} times" for name, each in copies.items()),
+        ),
+    )
+
+
+def _copies_sent(backend: grid_search.Backend) -> float:
+    """Return the bytes that a search sends to the other machine, divided by the size of its data."""
+    before = psutil.net_io_counters(pernic=True)["here"].bytes_sent
+    grid_search.search(backend, grid_search.new_data())
+    return (psutil.net_io_counters(pernic=True)["here"].bytes_sent - before) / grid_search.DATA_BYTES
 
 
 if __name__ == "__main__":
