@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from ray_sched.core.calls.numbering import Outgoing
 from ray_sched.core.executing.requests import RunHeader, RunRequest, run_header
+from ray_sched.core.executing.run_block import RunBlock
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -47,6 +48,9 @@ class Scheduler:
         """
         self.received_at = self.heard_at = self.sent_at = now
         self.open: dict[int, RunRequest] = {}
+        """`RunBlock.take` adds to it in another thread, so loops need a copy."""
+        self.blocks: set[RunBlock] = set()
+        """The blocks with items that are not in `open` yet."""
         self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
         """The unconfirmed reports, each with the runs whose outcomes it has."""
         self.next = pb.Report()
@@ -83,6 +87,8 @@ class Outcomes:
         """
         self.has_ended = False
         """True if the executor has stopped taking runs."""
+        self.keeps_blocks = False
+        """True if `on_run` may return a `RunBlock` in the place of each item of a map."""
         self._save = save
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
@@ -126,9 +132,8 @@ class Outcomes:
         for scheduler in self.schedulers:
             session = scheduler.session
             yield SESSION, session, scheduler.received, scheduler.address, scheduler.reports.last
-            yield from (
-                (STARTED, session, number) for number, each in scheduler.open.items() if each.is_started
-            )
+            started = [number for number, each in scheduler.open.copy().items() if each.is_started]
+            yield from ((STARTED, session, number) for number in started)
             for report, runs in scheduler.reports.unconfirmed:
                 if len(report) <= MAX_SAVED_BYTES:
                     yield REPORTED, session, 0, report
@@ -162,10 +167,16 @@ class Outcomes:
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
         common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
-        headers = _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
-        requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
         if run.headers or run.failures:
+            headers = (
+                _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
+            )
+            requests = [*map(RunRequest, ids, headers, arguments, repeat(scheduler), numbers)]
             _add_details(requests, run, numbers)
+        elif (header := run_header(run.header, *common)).is_plain_item and self.keeps_blocks and ids[1:]:
+            return self._add_block(RunBlock(ids, header, arguments, scheduler, numbers), now)
+        else:
+            requests = [*map(RunRequest, ids, repeat(header), arguments, repeat(scheduler), numbers)]
         if first > scheduler.received + 1:
             self._miss(scheduler, scheduler.received + 1, first - 1)
         elif not ids:
@@ -174,14 +185,28 @@ class Outcomes:
         scheduler.open.update(zip(numbers, requests, strict=True))
         return requests
 
+    def _add_block(self, block: RunBlock, now: float) -> list[RunRequest]:
+        scheduler, numbers = block.owner, block.numbers
+        if numbers.start > scheduler.received + 1:
+            self._miss(scheduler, scheduler.received + 1, numbers.start - 1)
+        scheduler.received, scheduler.received_at = numbers.stop - 1, now
+        scheduler.blocks.add(block)
+        return [block] * len(numbers)
+
     def _on_receipt(self, scheduler: Scheduler, run: pb.Run) -> None:
         scheduler.reports.confirm(run.receipt.received)
         scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
         self.has_news |= scheduler.has_to_repeat
-        for number, request in scheduler.open.items():
+        for block in scheduler.blocks.copy():
+            block.cancelled.update(range(block.next_number, min(run.oldest, block.numbers.stop)))
+        for number, request in scheduler.open.copy().items():
             request.is_cancelled |= number < run.oldest
 
     def on_cancellation(self, cancellation: pb.Cancellation) -> None:
+        scheduler = self._scheduler(cancellation.session)
+        for block in scheduler.blocks.copy() if scheduler is not None else ():
+            if cancellation.run in block.numbers and cancellation.scope != pb.Cancellation.STREAM:
+                block.cancelled.add(cancellation.run)
         if (request := self._request(cancellation.session, cancellation.run)) is not None:
             request.is_cancelled |= cancellation.scope != pb.Cancellation.STREAM
             request.is_unread = True
@@ -231,6 +256,24 @@ class Outcomes:
         if following is not None:
             self.start(following)
 
+    def move_on(self, request: RunRequest, value: bytes, block: RunBlock) -> bool:
+        """End an item as `succeed` does, and start the next one of the block with the same request.
+
+        Returns False, and does nothing, if one of them is cancelled.
+        """
+        scheduler, number = request.owner, request.number
+        is_cancelled = request.is_cancelled or request.is_unread or block.next_number in block.cancelled
+        if is_cancelled or number not in scheduler.open:
+            return False
+        del scheduler.open[number]
+        report = scheduler.next
+        report.runs.append(number)
+        report.values.append(value)
+        self.has_news = scheduler.has_news = True
+        block.move_into(request)
+        self._save((RESULT, scheduler.session, number, value, request.number))
+        return True
+
     def end(self, request: RunRequest, outcome: pb.Outcome) -> None:
         """Give a run its outcome, unless it has one."""
         if request.owner.open.pop(request.number, None) is not None:
@@ -258,7 +301,10 @@ class Outcomes:
         """Stop taking runs. Started runs get the outcome `died`, and no other run will start."""
         self.has_ended = True
         for scheduler in self.schedulers:
-            for request in [each for each in scheduler.open.values() if each.is_started]:
+            while scheduler.blocks:
+                block = scheduler.blocks.pop()
+                block.cancelled.update(block.numbers)
+            for request in [each for each in scheduler.open.copy().values() if each.is_started]:
                 self.end(request, died)
             scheduler.open.clear()
             if scheduler.received:

@@ -48,6 +48,7 @@ from ray_sched.core.executing.events import (
     Work,
 )
 from ray_sched.core.executing.requests import DagRequest, RunRequest
+from ray_sched.core.executing.run_block import RunBlock
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -145,7 +146,7 @@ class ExecutorQueue:
         kept: deque[RunRequest] = deque()
         for request in self.ready:
             may_go = request.owner is not None and not request.given
-            (taken if may_go else kept).append(request)
+            (taken if may_go else kept).append(request.take() if type(request) is RunBlock else request)
         self.ready.clear()
         self.ready.extend(kept)
         return taken
@@ -197,14 +198,33 @@ class ExecutorQueue:
     def next_alike(self, request: RunRequest) -> Run | None:
         """Take the next request off the queue if it has the same header."""
         ready = self.ready
-        is_alike = ready and ready[0].header is request.header and ready[0].batch is None
-        return Run((ready.popleft(),), False) if is_alike else None
+        if not ready or ready[0].header is not request.header:
+            return None
+        if ready[0].batch is not None:
+            self._take_from_block()
+        return Run((ready.popleft(),), False) if ready[0].batch is None else None
 
     def next_item(self, request: RunRequest) -> RunRequest | None:
-        """Take the next item of the same block off the queue. A cancelled item stays."""
+        """Take the next item of the same map off the queue. A cancelled item stays."""
         ready = self.ready
-        is_alike = ready and ready[0].header is request.header and ready[0].batch is None
-        return ready.popleft() if is_alike and not ready[0].is_cancelled else None
+        if not ready or ready[0].header is not request.header:
+            return None
+        self._take_from_block()
+        return ready.popleft() if ready[0].batch is None and not ready[0].is_cancelled else None
+
+    def next_block(self, request: RunRequest) -> RunBlock | None:
+        """Return the block whose item is next, if it is like this request. If you take it, `drop_next`."""
+        if self.ready and type(block := self.ready[0]) is RunBlock:
+            return block if block.header is request.header and block.owner is request.owner else None
+        return None
+
+    def drop_next(self) -> None:
+        self.ready.popleft()
+
+    def _take_from_block(self) -> None:
+        """Make a request of the next item, if that is in a block."""
+        if type(block := self.ready[0]) is RunBlock:
+            self.ready[0] = block.take()
 
     def has_late_block(self, received_before: float) -> bool:
         """Return whether the next request is an item of a block that arrived before this time.
@@ -229,6 +249,9 @@ class ExecutorQueue:
             deep = next((request for request in self.ready if request.header.depth >= least_depth), None)
             if deep is None:
                 return None
+            if type(deep) is RunBlock:
+                self.ready.remove(deep)
+                return Run((deep.take(),), False)
             batch = [each for each in self.ready if each.batch is deep.batch] if deep.batch else [deep]
             for request in batch:
                 self.ready.remove(request)
@@ -236,6 +259,8 @@ class ExecutorQueue:
         if self.ready:
             first = self.ready.popleft()
             if first.batch:
+                if type(first) is RunBlock:
+                    return Run((first.take(),), False)
                 batch = [first]
                 while self.ready and self.ready[0].batch is first.batch:
                     batch.append(self.ready.popleft())

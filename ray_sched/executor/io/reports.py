@@ -25,6 +25,7 @@ from ray_sched.core.executing.load import ExecutorLoad, Utilization
 from ray_sched.core.executing.management import ManagementReports
 from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES, Outcomes
 from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.executing.run_block import RunBlock
 from ray_sched.core.pins.events import answer_name
 from ray_sched.errors import BadMessageError
 from ray_sched.journal.journal_file import Journal
@@ -108,6 +109,7 @@ class Reports:
             now,
         )
         """The runs and their outcomes. Use the methods of this class to change them: these hold the lock."""
+        self.outcomes.keeps_blocks = True
         self.wants_receipt = False
         self._unsent_bytes = 0
         self._work: dict[RunRequest, cb.WorkDone] = {}
@@ -232,6 +234,14 @@ class Reports:
         with self._lock:
             self._unsent_bytes += len(value)
             self.outcomes.succeed(request, value, following)
+
+    def move_on(self, request: RunRequest, value: bytes, block: RunBlock) -> bool:
+        """Report a small result, and use its request for the next item: see `Outcomes.move_on`."""
+        with self._lock:
+            if self._work or self._unsent_bytes >= DUE_BYTES:  # a report names the request
+                return False
+            self._unsent_bytes += len(value)
+            return self.outcomes.move_on(request, value, block)
 
     def give_back(self, requests: Sequence[RunRequest]) -> None:
         """Return runs that have not started to their scheduler: see `Outcomes.give_back`."""

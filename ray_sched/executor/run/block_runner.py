@@ -2,7 +2,7 @@
 
 Each item is a run of its own: its start and its result are in the journal before the next item begins. What
 the items have in common is done once: finding the function, measuring its run time, and reporting. An error,
-a large result and a generator end as those of any call do.
+a large result and a generator end as those of any call do. Only then does the next item need a new request.
 """
 
 from __future__ import annotations
@@ -56,47 +56,55 @@ class BlockRunner:
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
         logs_each, unlogged = parts.load.usual_s(header.name) >= LOGGED_S, 0
+        lock, queue, reports, prints = parts.lock, parts.queue, parts.reports, parts.prints
+        arguments_of = parts.argument_reader.of_item
         while True:
             is_logged = logs_each or not count
-            result = self._result_of(request, function, library, is_logged and self._shows_arguments)
-            running.on_return()
+            lock.release()
+            try:
+                arguments = arguments_of(request)
+                if is_logged and self._shows_arguments:
+                    request.shown = in_short(arguments, ())
+                result = call(function, library, arguments)
+            except BaseException as error:
+                result = Failed(error)
+            finally:
+                arguments = []  # their destructors may run code of the user
+                lock.acquire()
+            if type(result) in UNFINISHED:
+                result = parts.runner.settled(request, result)
+            running.has_returned = True
+            if limit_s:
+                running.on_return()
             now = time.monotonic()
             run_s, count = now - running.began, count + 1
-            value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
+            value = None if run_s >= LONG_CALL_S or prints.open else dumps_small(result)
             if value is None:
                 self._end(request, result, run_s)
             elif is_logged or run_s >= LOGGED_S:
                 parts.endings.log_run(request, run_s)
+                request.shown = ""
             else:
                 unlogged += 1
             is_changed = running.waits or (request.size > PLAIN_BYTES and not self.function_of(request))
-            following = None if must_stop() or is_changed else parts.queue.next_item(request)
-            parts.reports.go_on(request, value, following)
-            if following is None:
+            if must_stop() or is_changed:
+                reports.go_on(request, value, None)
                 break
-            request = following
+            block = None if value is None else queue.next_block(request)
+            if value is not None and block is not None and reports.move_on(request, value, block):
+                queue.drop_next()
+            else:
+                following = queue.next_item(request)
+                reports.go_on(request, value, following)
+                if following is None:
+                    break
+                request = following
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
             if limit_s:
                 running.set_limit(now + limit_s)
         parts.endings.count_runs(request, unlogged, (now - began) / count)
         parts.load.ran(header.name, now - began, now, count)
-
-    def _result_of(
-        self, request: RunRequest, function: Callable[..., Any], library: object, shows: bool
-    ) -> Any:
-        parts = self._parts
-        parts.lock.release()
-        try:
-            arguments = parts.argument_reader.of_item(request)
-            if shows:
-                request.shown = in_short(arguments, ())
-            result = call(function, library, arguments)
-        except BaseException as error:
-            result = Failed(error)
-        finally:
-            parts.lock.acquire()
-        return parts.runner.settled(request, result) if type(result) in UNFINISHED else result
 
     def _end(self, request: RunRequest, result: Any, run_s: float) -> None:
         """End an item as any other call."""
