@@ -131,7 +131,8 @@ client.submit(save, here, client.submit(lambda: time.sleep(0.5)))
     eventually(lambda: len([*(program.folder / "saved").iterdir()]) == 1001, "all calls have run")
 
 
-def test_a_call_after_the_shutdown_of_the_interpreter_is_refused(program: Program) -> None:
+@pytest.mark.parametrize("first", ["client.submit(abs, -1).result()", "1"])
+def test_a_call_after_the_shutdown_of_the_interpreter_is_refused(program: Program, first: str) -> None:
     main = """
 import atexit, ray_sched
 
@@ -143,9 +144,8 @@ def last():
         print(error)
 
 client = ray_sched.connect()
-print(client.submit(abs, -1).result())
 """
-    program.write({"main.py": main})
+    program.write({"main.py": f"{main}print({first})"})
     assert program.run().startswith("1\ncannot schedule new futures after interpreter shutdown")
 
 

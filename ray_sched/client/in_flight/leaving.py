@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import os
 import time
+import weakref
 from collections.abc import Callable
 from typing import Final
 
@@ -38,6 +41,7 @@ class Leaving:
         self._channel = channel
         self._large_arguments = large_arguments
         self._before_exit = before_exit
+        _of_process(os.getpid()).add(self)
 
     def plan(self) -> None:
         """Prepare for the end of the program, before its first call."""
@@ -105,3 +109,16 @@ class Leaving:
             self._channel.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(PAUSE_S)
+
+
+@functools.cache
+def _of_process(pid: int) -> weakref.WeakSet[Leaving]:
+    """Return the objects of a process. At its exit, those without calls leave after all others."""
+    found = weakref.WeakSet[Leaving]()
+
+    def leave_all() -> None:
+        for each in [*found]:
+            each.has_left = True
+
+    at_exit(leave_all)
+    return found
