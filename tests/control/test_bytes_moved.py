@@ -40,7 +40,8 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, VectorClock
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
-from ray_sched.web.http_calls import HttpCalls, function_call, state_of
+from ray_sched.web.http_calls import HttpCalls, state_of
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.control.in_process import group
 from tests.control.neighbours import HOST
@@ -326,7 +327,9 @@ def requested(web: HttpCalls, name: str, options: Options = DEFAULTS) -> tuple[s
 
     async def request() -> Any:
         with web.receiving():
-            return await web.respond(function_call(name, b"", ""), WAIT_S, "", options, asyncio.Event().wait)
+            return await web.respond(
+                cb.FunctionCall(name=name, as_json=True), WAIT_S, "", options, asyncio.Event().wait
+            )
 
     response = asyncio.run(request())
     return response.media_type, response.body
@@ -361,7 +364,7 @@ def test_http_calls_with_a_key_share_a_result_past_the_ingress(web: HttpCalls) -
 def test_the_result_of_an_http_job_is_read_past_the_ingress(machine: Machine, web: HttpCalls) -> None:
     async def run() -> None:
         with web.receiving():
-            id = await web.start(function_call("json", b"", ""))
+            id = await web.start(cb.FunctionCall(name="json", as_json=True))
             assert state_of(id, await web.result(id))["result"] == ["a" * SIZE]
         assert (
             machine.client.submit(lambda texts: len(texts[0]), machine.client.future(id)).result(WAIT_S)
