@@ -12,7 +12,6 @@ from __future__ import annotations
 import gc
 import json
 import re
-import resource
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -168,6 +167,8 @@ def _wrong_shape(is_for_dag: bool) -> BodyError:
 
 def _main(size: int, is_for_dag: bool) -> None:
     """Read a body from the input, and print its `places`, or the `status` and `detail` of its refusal."""
+    import resource  # clients import this file, too, and Windows has no such module
+
     gc.disable()
     body = sys.stdin.buffer.read(size)
     allowed = FREE_MEMORY_BYTES + MEMORY_PER_BYTE * size
