@@ -40,7 +40,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, VectorClock
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
-from ray_sched.web.http_calls import HttpCalls, state_of
+from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.control.in_process import group
@@ -365,7 +365,7 @@ def test_the_result_of_an_http_job_is_read_past_the_ingress(machine: Machine, we
     async def run() -> None:
         with web.receiving():
             id = await web.start(cb.FunctionCall(name="json", as_json=True))
-            assert state_of(id, await web.result(id))["result"] == ["a" * SIZE]
+            assert json.loads(json_of_state(state_of(id, await web.result(id))))["result"] == ["a" * SIZE]
         assert (
             machine.client.submit(lambda texts: len(texts[0]), machine.client.future(id)).result(WAIT_S)
             == SIZE

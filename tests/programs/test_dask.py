@@ -92,6 +92,9 @@ def test_a_persisted_array_with_large_parts_can_be_cloned(client):
         bind(ones, dask.delayed(abs)(1)),
     ):
         assert [array.sum().compute(scheduler=each) for each in (client, "sync")] == [100_000] * 2
+    del ones, array
+    gc.collect()
+    eventually(lambda: not results_here(), "all are freed")
 
 
 def test_bags_and_delayed_values_are_persisted(client):

@@ -87,7 +87,8 @@ def test_each_request_runs_once_and_is_answered_in_order(client, piece, unusual,
     [
         ({"Authorization": "Bearer wrong"}, 401),
         ({"Origin": "http://other.example"}, 403),
-        ({"Content-Type": "multipart/form-data"}, 415),
+        ({"Content-Type": "multipart/mixed"}, 415),
+        ({"Content-Type": "multipart/form-data"}, 400),  # it names no boundary
         ({"Content-Length": 5}, 400),
         ({"Content-Length": "five"}, 400),
     ],
