@@ -6,7 +6,6 @@ old name. So it takes the place of the new one, in the finished pickle.
 
 from __future__ import annotations
 
-import pickle
 import pickletools
 import re
 from typing import Final
@@ -18,7 +17,7 @@ _FRAME_HEAD: Final = 9
 
 def for_numpy_1(body: bytes) -> bytes:
     """Return a pickle with the names that all versions of NumPy load. Return other bytes as they are."""
-    if b"numpy._core." not in body or not body.startswith(pickle.PROTO):
+    if b"numpy._core." not in body or not body.startswith(b"\x80"):
         return body
     found = {match.start() for match in _NAMED_MODULE.finditer(body)}
     try:

@@ -14,9 +14,9 @@ from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, KeyMissingError
 from ray_sched.executor.state.lattice_values import revealed
 from ray_sched.executor.state.value_cache import ValueCache
-from ray_sched.kvs.anna_client import AnnaClient, keys_in, put_as_original
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_original
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.serialization.values import PROTOCOL, dumps, loads_stored
 from ray_sched.wire.codec import check_name
