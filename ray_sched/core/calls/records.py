@@ -42,11 +42,7 @@ ITEM, READ, DROP, SPLIT = "item", "read", "drop", "split"
 """The events of records that are not transitions."""
 
 _HELD: Final[dict[str, type[State]]] = {
-    "pause": Paused,
-    "arguments": NeedsArguments,
-    "inputs": NeedsInputs,
-    "rules": NeedsRules,
-    "steps": RunsSteps,
+    each.reason: each for each in (Paused, NeedsArguments, NeedsInputs, NeedsRules, RunsSteps)
 }
 
 

@@ -66,64 +66,57 @@ class Held:
     """The call waits for something other than an executor. Each reason is a subclass."""
 
     phase: ClassVar[str] = HELD
+    reason: ClassVar[str]
+    """The name of the subclass in the journal."""
 
     @property
     def detail(self) -> Detail:
-        raise NotImplementedError
+        return self.reason, *map(self.__getattribute__, self.__match_args__)
 
 
 @dataclass(slots=True)
 class Paused(Held):
     """The call waits for its next attempt, or a job for its first."""
 
+    reason: ClassVar[str] = "pause"
     until: float
     error: str | None = None
     """The error of the attempt that has just failed."""
 
     @property
     def detail(self) -> Detail:
-        return ("pause", self.until) if self.error is None else ("pause", self.until, self.error)
+        return (self.reason, self.until) if self.error is None else (self.reason, self.until, self.error)
 
 
 @dataclass(slots=True)
 class NeedsArguments(Held):
     """The call waits until its client sends arguments that need no files."""
 
+    reason: ClassVar[str] = "arguments"
     until: float
-
-    @property
-    def detail(self) -> Detail:
-        return "arguments", self.until
 
 
 @dataclass(slots=True)
 class NeedsInputs(Held):
     """The call waits for the results of other calls: see `inputs.py`."""
 
-    @property
-    def detail(self) -> Detail:
-        return ("inputs",)
+    reason: ClassVar[str] = "inputs"
 
 
 @dataclass(slots=True)
 class NeedsRules(Held):
     """The call waits for its lock and its limit: see `placement/rules.py`."""
 
-    @property
-    def detail(self) -> Detail:
-        return ("rules",)
+    reason: ClassVar[str] = "rules"
 
 
 @dataclass(slots=True)
 class RunsSteps(Held):
     """The functions of a DAG run as calls of their own: see `steps.py`."""
 
+    reason: ClassVar[str] = "steps"
     serial: int
     dag: bytes
-
-    @property
-    def detail(self) -> Detail:
-        return "steps", self.serial, self.dag
 
 
 @dataclass(slots=True)

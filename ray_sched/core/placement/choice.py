@@ -42,16 +42,17 @@ class Choice:
         """Return the executor for a call; None if it has to wait."""
         has_places = request.references or (takes_originals and header.fields.locations)
         last = self._last_executors.get(header.name)
-        is_idle = last and last.has_room and last.kind == kind and not last.left_us
-        if is_idle and self._prefers_code and not has_places:
-            return last  # it has the code
+        if not (last and last.has_room and last.kind == kind and not last.left_us and self._prefers_code):
+            last = None
+        elif not has_places:
+            return last
         room, free = self._table.room[kind], self._table.free[kind]
         if takes_originals and (locations := header.fields.locations):
             near = self._pick_near(room, locations) or self._pick_near(free, locations)
             if near is not None:
                 return near
         if room.available.items:
-            return self._pick_with_room(room, request, header.name)
+            return self._pick_with_room(room, request, last)
         executor = self._policy.pick(free, request, self._table, self._rng)
         if executor is not None and executor.suspected:  # the policy also picks overloaded ones at random
             executor = any_reachable(free, self._rng)
@@ -109,16 +110,11 @@ class Choice:
         neighbours = candidates.by_ip[near[int(self._rng.random() * len(near))]]
         return neighbours[int(self._rng.random() * len(neighbours))]
 
-    def _pick_with_room(self, room: ExecutorPool, request: Request, name: str) -> Executor:
-        """Return an executor of the pool, which is not empty.
+    def _pick_with_room(self, room: ExecutorPool, request: Request, last: Executor | None) -> Executor:
+        """Return an executor of the pool, which is not empty. Prefer an idle one with the code or the data.
 
-        Prefer an idle one with the code or the data.
+        `last` is the executor that ran the function last, if it is idle.
         """
-        last = self._last_executors.get(name) if self._prefers_code else None
-        if last is not None and (
-            last.left_us or not last.has_room or last.kind != room.available.items[0].kind
-        ):
-            last = None
         if self._prefers_code and not request.references:
             if last is not None:
                 return last
