@@ -166,7 +166,7 @@ class Outcomes:
         numbers = range(first, first + len(ids))
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
-        common = tuple(run.functions), tuple(run.codes), run.pin, run.takes_blobs
+        common = tuple(run.functions), tuple(run.codes), run.takes_blobs
         if run.headers or run.failures:
             headers = (
                 _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
@@ -358,9 +358,7 @@ class Outcomes:
             each.has_to_repeat = False
 
 
-def _headers_of_batch(
-    run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], str, bool]
-) -> list[RunHeader]:
+def _headers_of_batch(run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], bool]) -> list[RunHeader]:
     if len(run.headers) != len(run.ids):
         raise BadMessageError("a batch needs a header for each call")
     return [run_header(header, *common) for header in run.headers]

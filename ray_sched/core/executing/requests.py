@@ -23,7 +23,7 @@ class RunHeader(Header):
     """What the requests of a batch have in common. It is worked out once for all of them."""
 
     def __init__(
-        self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], pin: str, takes_blobs: bool
+        self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], takes_blobs: bool
     ) -> None:
         """Parse a header. The other arguments are fields of `Run`. Raises BadMessageError."""
         super().__init__(raw)
@@ -31,7 +31,6 @@ class RunHeader(Header):
         self.functions = functions or (self.name,)
         self.last_position = len(self.functions) - 1
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
-        self.pin = pin
         self.dag = self.name if self.is_dag else fields.step.dag
         """The DAG's name; empty for the call of a single function."""
         self.body, self.prints, self.traceparent = fields.function, fields.prints, fields.traceparent
@@ -48,7 +47,7 @@ class RunHeader(Header):
             self.is_stored or self.is_kept or self.is_continued
         )
         """True if only the calling program reads the result. That program has its own modules and files."""
-        has_extras = self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or pin
+        has_extras = self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag
         self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
         """True if the requests are items of a map that need nothing but their arguments."""
         self.stay_bytes = self._stay_bytes() if takes_blobs else 0
@@ -69,11 +68,10 @@ _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
 
 
 def run_header(
-    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), pin: str = "",
-    takes_blobs: bool = False,
-) -> RunHeader:  # fmt: skip
+    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), takes_blobs: bool = False
+) -> RunHeader:
     make = _cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader
-    return make(raw, functions, codes, pin, takes_blobs)
+    return make(raw, functions, codes, takes_blobs)
 
 
 class RunRequest:
