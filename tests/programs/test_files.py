@@ -96,3 +96,48 @@ except ModuleNotFoundError as error:
 """,
     })  # fmt: skip
     assert "no_such_package" in program.run()
+
+
+SHOP = """
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+app = Flask(__name__)
+app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///app.db"
+db = SQLAlchemy(app)
+class Order(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+with app.app_context():
+    db.create_all()
+"""
+ORDERS = """
+import importlib.resources, pkgutil
+
+def order():
+    import shop, shop.late
+    with shop.app.app_context():
+        shop.db.session.add(shop.Order())
+        shop.db.session.commit()
+    paths = shop.__file__, shop.__spec__.origin, shop.__path__, shop.late.__spec__.origin
+    modules = [each.name for each in pkgutil.iter_modules(shop.__path__)]
+    return paths, modules, shop.late.VERSION, (importlib.resources.files(shop) / "text").read_text()
+"""
+
+
+def test_all_paths_of_a_module_name_the_programs_folder_and_its_code_is_the_sent_one(
+    program: Program,
+) -> None:
+    program.write({
+        "shop/__init__.py": SHOP, "shop/late.py": "VERSION = 1", "shop/text": "sent", "orders.py": ORDERS,
+        "main.py": CONNECT + """
+import pathlib, sqlite3, orders
+expected = orders.order()
+functions = [client.function(orders.order), client.function(orders.order, setup=dict)]
+functions = [each.fixed(False) for each in functions]
+for name in "late.py", "new.py", "text":
+    pathlib.Path("shop", name).write_text("VERSION = 2")
+for function in functions:
+    assert (found := function().result()) == expected, found
+print(*sqlite3.connect("instance/app.db").execute('SELECT count(*) FROM "order"'))
+""",
+    })  # fmt: skip
+    assert program.run() == "(3,)\n"

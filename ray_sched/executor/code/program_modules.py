@@ -3,6 +3,9 @@
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
 time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
 `running.py`).
+
+A program's modules follow the rules of a release (`release_finder.py`). Their code comes from a copy. All
+their paths name the program's own folder if this machine has it.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -25,6 +28,7 @@ from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
 from ray_sched.executor.code.module_variables import ModuleVariables
+from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
 from ray_sched.serialization import own_modules, unpickling
@@ -49,6 +53,22 @@ class LoadedProgram:
         self.modules: dict[str, ModuleType] = {}
         """The program's modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
+        self.copies = self._copies_by_original()
+        """The copy of each file and folder in the top-level modules that this machine has."""
+        self.originals = {copy: original for original, copy in self.copies.items()}
+
+    def _copies_by_original(self) -> dict[str, str]:
+        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
+            files = [PurePosixPath(name) for name in archive.namelist() if name != MANIFEST]
+        names = {each for file in files for each in (file, *file.parents) if each.parts}
+        tops = [name for name in names if len(name.parts) == 1]
+        present = {top.name for top in tops if os.path.exists(self.original_of(top))}
+        return {self.original_of(name): str(self.folder / name) for name in names if name.parts[0] in present}
+
+    def original_of(self, name: PurePosixPath) -> str:
+        """Return the path from which the program has taken a file or folder of its archive."""
+        top = name.parts[0].partition(".")[0]
+        return os.path.normpath(Path(self.manifest.origins.get(top, self.folder), name))
 
     def unpack(self) -> None:
         """Write the files that are missing: each may be removed at any time. Raises OSError."""
@@ -66,6 +86,43 @@ class LoadedProgram:
                     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                     if written.is_file():
                         written.replace(target)
+
+
+class _ProgramFinder(ReleaseFinder):
+    """Translates the paths of one program at a time. Only the files of its archive count as its project."""
+
+    def __init__(self) -> None:
+        super().__init__("", roots=(), present=(), installed=())
+        self._program: LoadedProgram | None = None
+        self._is_installed = False
+
+    def switch(self, program: LoadedProgram | None) -> None:
+        before, self._program = self._program, program if program is not None and program.tops else None
+        if self._program is not None and not self._is_installed:
+            self._is_installed = True
+            self.install()
+        for each in filter(None, (before, self._program)):  # Python remembers the finder of each folder
+            for folder in [entry for entry in [*sys.path_importer_cache] if _has_folder(each, entry)]:
+                sys.path_importer_cache.pop(folder, None)
+
+    def copy_of(self, path: str) -> str | None:
+        if (program := self._program) is None:
+            return None
+        named = os.path.abspath(path)
+        if named == str(program.folder):
+            return named
+        copy = named if named in program.originals else program.copies.get(named)
+        if copy is not None and not os.path.exists(copy):
+            program.unpack()
+        return copy
+
+    def shown(self, copy: str) -> str:
+        return copy if self._program is None else self._program.originals.get(copy, copy)
+
+
+def _has_folder(program: LoadedProgram, entry: str) -> bool:
+    """Return whether an entry of a search path is a folder of a program's package."""
+    return (os.path.normpath(entry) if "/." in entry else entry.rstrip("/")) in program.copies
 
 
 ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
@@ -93,6 +150,7 @@ class LoadedPrograms:
         """The settings that the process has now."""
         self._home = os.getcwd()
         self._path = sys.path.copy()
+        self._finder = _ProgramFinder()
         sys.meta_path.insert(0, self)  # type: ignore[arg-type]
         sources.given = Sources("", b"")
         variables.set_on_executor = self._set_variables
@@ -148,6 +206,7 @@ class LoadedPrograms:
             self.current.modules = _take(self.current.tops)
             sys.modules.update(self._hidden)
         self.current = program
+        self._finder.switch(program)
         sys.path[:] = self._path
         unpickling.program_modules = frozenset()
         sources.given = Sources("", b"")
@@ -200,28 +259,27 @@ class LoadedPrograms:
                 sys.path_importer_cache.pop(place, None)
             spec = PathFinder.find_spec(name, places, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:
-            original = Path(program.manifest.origins[top]) / Path(spec.loader.path).relative_to(
-                program.folder
-            )
-            spec.loader = _Loader(name, spec.loader.path, str(original))
+            copy = Path(program.copies.get(spec.loader.path, spec.loader.path))
+            if copy.is_relative_to(program.folder):  # a package may add other folders to its `__path__`
+                original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
+                spec.loader = _Loader(name, spec.loader.path, original)
         return spec
 
 
 class _Loader(SourceFileLoader):
-    """Loads a source file as the one of the program from which it was copied."""
+    """Loads a module of the program. Its tracebacks name the program's file, also on other machines."""
 
     def __init__(self, name: str, path: str, original: str) -> None:
         super().__init__(name, path)
         self._original = original
 
     def get_code(self, fullname: str) -> CodeType | None:
-        return self.source_to_code(self.get_data(self.path), self._original)  # type: ignore[no-any-return]
+        source = self.get_source(fullname) or ""  # the finder reads it from the copy
+        return compile(source, self._original, "exec", dont_inherit=True)
 
     def exec_module(self, module: ModuleType) -> None:
         if "." not in module.__name__:
             own_modules.add(module)
-        if os.path.exists(self._original):  # then files beside it can be found, too
-            module.__file__ = self._original
         super().exec_module(module)
 
 
