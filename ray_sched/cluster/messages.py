@@ -34,6 +34,13 @@ class ExecutorTimedOut(NamedTuple):
     at: float
 
 
+class ExecutorEnded(NamedTuple):
+    """The process of an original executor has ended. Usually the next one follows."""
+
+    address: Address
+    at: float
+
+
 class ExecutorBusy(NamedTuple):
     """An executor that does not report its load runs a one-shot call. It answers no pin until that ends."""
 
@@ -66,6 +73,7 @@ class PinAnswered(NamedTuple):
 Event = (
     StatusReceived
     | ExecutorTimedOut
+    | ExecutorEnded
     | ExecutorBusy
     | CallsWaiting
     | SendsBlocked

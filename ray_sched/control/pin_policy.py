@@ -28,6 +28,7 @@ from ray_sched.cluster.messages import (
     CallsWaiting,
     Event,
     ExecutorBusy,
+    ExecutorEnded,
     ExecutorInfo,
     ExecutorTimedOut,
     Known,
@@ -325,6 +326,11 @@ class PolicyActor:
                 if known is not None and at >= known.last_seen:
                     self._table.remove(address)
                     self._carry_out(self._pinning.on_gone(address, at))
+            case ExecutorEnded(address, at):
+                known = self._table.executors.get(address)
+                if known is not None and at >= known.last_seen:
+                    self._table.died(address)
+                    self._carry_out(self._pinning.on_gone(address, now, returns=True))
             case ExecutorBusy(address, at):
                 known = self._table.executors.get(address)
                 if known is not None and at >= known.last_seen and not self._config.standalone:

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.core.calls.call import Header, header_of
+from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.calls.programs import is_program
-from ray_sched.core.calls.states import Ended
+from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.owner.accepting import Refusals
@@ -98,12 +98,24 @@ class CallRequests:
         self._reply = reply
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
+        self.paused: list[tuple[Call, Peer, Reply]] = []
+        """Paused calls with a direct response, and their replies.
+
+        An original client waits for such a response for one second after the reply. It takes a later one for
+        that of its next call. So the reply waits with the call.
+        """
 
     def send_acceptances(self) -> None:
         """Send each client one reply for all its accepted requests. Most have their results by then."""
         requests, self.accepted = self.accepted, {}
         for (socket, client), numbers in requests.items():
             self._reply((socket, [client, ACCEPTED, b""], False), Reply(b"".join(numbers)))
+        paused, self.paused = self.paused, []
+        for call, peer, reply in paused:
+            if isinstance(call.state, Paused):
+                self.paused.append((call, peer, reply))
+            else:
+                self._reply(peer, reply)
 
     # --- from our clients ---
 
@@ -322,7 +334,7 @@ class CallRequests:
         for each in [parse(cb.FunctionCall, each) for each in call.calls]:
             id = each.id
             try:
-                self.submit_original(each, b"", "calls", peer[1][0], now)
+                self._submit_original(each, b"", "calls", peer[1][0], now)
             except RaySchedError as error:
                 refusals.append((id, error))
         return self._refuse(refusals) if refusals else self._accept_later(peer, "")
@@ -334,7 +346,7 @@ class CallRequests:
         """Accept a call from a push port. Such a port has no reply, so a refusal is stored as the result."""
         call = parse(cb.FunctionCall, body)
         try:
-            self.submit_original(call, body, "queued_calls", b"", now)
+            self._submit_original(call, body, "queued_calls", b"", now)
         except RaySchedError as error:
             if 0 < len(call.response_key) <= self._max_name_bytes:
                 self._owner.results.refuse(split(call)[0], failure(str(error), code_of(error)))
@@ -359,11 +371,21 @@ class CallRequests:
     def _on_original(
         self, call: OriginalCall, body: bytes, counter: str, peer: Peer, now: float
     ) -> AnyReply | None:
-        response_id = self.submit_original(call, body, counter, peer[1][0], now)
-        return self._accept_later(peer, response_id) if call.reply_to else accepted(response_id)
+        response_id, made = self._submit_original(call, body, counter, peer[1][0], now)
+        if call.reply_to:
+            return self._accept_later(peer, response_id)
+        if made is not None and isinstance(made.state, Paused) and made.header.to.address:
+            self.paused.append((made, peer, Reply(accepted(response_id))))
+            return None
+        return accepted(response_id)
 
-    def submit_original(self, call: OriginalCall, body: bytes, counter: str, turn: bytes, now: float) -> str:
-        """Accept a call, and return the id for the reply. Raises RaySchedError."""
+    def _submit_original(
+        self, call: OriginalCall, body: bytes, counter: str, turn: bytes, now: float
+    ) -> tuple[str, Call | None]:
+        """Accept a call. Return the id for the reply, and the call of an original client.
+
+        Raises RaySchedError.
+        """
         owner, id = self._owner, call.id
         check_names(self._max_name_bytes, id)
         id = id or owner.new_id()
@@ -371,7 +393,7 @@ class CallRequests:
         self._checked(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):
             owner.results.callers.answer(("", header.reply_to), [id], [ONE_BY_ONE], now)
-            return id
+            return id, None
         self._counts[counter] += 1
         if header.is_kept:
             self._new_among(header, [id], len(arguments), now)
@@ -381,7 +403,7 @@ class CallRequests:
         if made is not None and isinstance(made.state, Ended) and made.state.kind == pb.Outcome.NOT_RUN:
             raise BadMessageError(made.state.error)  # its executor would misread the arguments
         holder = owner.results.keys.holder(header) if header.key else None
-        return header.fields.result_key or (header.key_of(holder.id) if holder else id)
+        return header.fields.result_key or (header.key_of(holder.id) if holder else id), made
 
     # --- checks and replies ---
 

@@ -22,6 +22,7 @@ import zmq
 from ray_sched.core.calls.original_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
+from ray_sched.ingress.port_watch import PortWatch
 from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
@@ -79,6 +80,7 @@ class ExecutorSender:
         self._sockets = Channels(context, most, host_names=False, keys=keys)
         # An unpin that waits in a socket for a lost executor would reach its successor, after the new pin.
         self._connected = Channels(context, most, host_names=False, keys=keys, only_connected=True)
+        self.ports = PortWatch(context, layout, keys)
         self.local: dict[str, LocalChannel] = {}
         """The local channels, by the ZeroMQ addresses of their peers: see `LocalPeers`."""
         self.has_work = False
@@ -261,3 +263,4 @@ class ExecutorSender:
     def close(self) -> None:
         self._sockets.close(LINGER_MS)
         self._connected.close()
+        self.ports.close()

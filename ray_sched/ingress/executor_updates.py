@@ -2,17 +2,17 @@
 
 Executors report their status and answer pins. The Policy sends pins, and says which executors have died.
 Peers say where functions are pinned. The sender says which executors take no more messages. Executors that
-are silent for too long are removed.
+are silent for too long are removed. The end of an original executor shows at its port (`port_watch.py`).
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Container
 from typing import Any, Final
 
 from ray_sched.cluster.messages import (
+    ExecutorEnded,
     ExecutorTimedOut,
     PinAnswered,
     Send,
@@ -30,6 +30,7 @@ from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
 from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.ingress.startup import Startup
 from ray_sched.serialization.values import failure
@@ -42,6 +43,8 @@ log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
+DRAIN_S: Final = 0.3
+"""An original executor has this time for its latest DAG calls, before an unpin ends its process."""
 
 
 class ExecutorUpdates:
@@ -69,48 +72,41 @@ class ExecutorUpdates:
         """The processes whose deaths Ray has reported before the calls were restored."""
         self._silent: dict[Address, float] = {}
         """When each silent executor was removed. An original one may still run its calls."""
-        self._connections: dict[Address, int] = {}
-        """The connection on which each original executor reports.
-
-        Its statuses do not show a restart. A new connection does, because a process keeps its connection.
-        """
-        self._unheard: set[Address] = set()
-        """Original executors that got calls from an earlier Ingress, and have not reported to this one."""
+        self._unheard: dict[Address, float] = {}
+        """Original executors that may have restarted unnoticed at some time, and have not reported since."""
         self._unpins: dict[Address, dict[bytes, None]] = {}
-        """Unpins that wait until an original executor has finished its one-shot call.
+        """Unpins that wait until an original executor has finished its calls.
 
-        Otherwise the executor would read them first and exit, and the call would be lost.
+        Otherwise the executor would read them first and exit, and the calls would be lost.
         """
 
     # --- from executors ---
 
-    def on_status(self, body: bytes, now: float, connection: int = -1) -> None:
-        """Process a status. `connection` is the number of its connection; -1 if that is not known.
+    def on_status(self, body: bytes, now: float, is_over_tcp: bool = False) -> None:
+        """Process a status.
 
         Before the calls are restored, reports do not count. Executors repeat them.
         """
         message = parse(internal_pb2.ThreadStatus, body)
         address = message.ip, message.tid
-        if connection >= 0 and message.session and self._out.has_local_channel(address):
+        if is_over_tcp and message.session and self._out.has_local_channel(address):
             return  # a late one: the executor has changed to its local channel, and repeats what is missing
         session = self._owner.sessions.by_address.get(address)
         if session and session.has_state_of(message) and (executor := self._table.if_settled(address)):
             self._counts["statuses"] += 1
             self._owner.on_runs(session, executor, message, now)
         else:
-            self._on_state(address, message, len(body), now, connection)
+            self._on_state(address, message, len(body), now)
 
-    def _on_state(
-        self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float, connection: int
-    ) -> None:
+    def _on_state(self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float) -> None:
         kind, is_ours = kinds.of_status(message), bool(message.session)
         if not is_ours and size > self._config.constants.max_control_bytes:
             raise BadMessageError(f"a status of {size} bytes")
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
         running = message.running or message.serves_ours
-        if not is_ours and self._connections.get(address, -1) != connection:
-            self._on_other_connection(address, now)
+        if running and not is_ours:
+            self._look_for_restart(address, message, now)
         if self._table.on_unchanged_status(
             address, message.functions, message.utilization, running, kind, message.process, now, is_ours
         ):
@@ -119,29 +115,50 @@ class ExecutorUpdates:
             return
         if is_ours and self._startup.is_restored:
             self._owner.on_status(address, message, now)
-        if is_ours or not running:
-            self._connections.pop(address, None)
-        elif connection >= 0:
-            self._connections[address] = connection
+        if running and not is_ours:
+            self._out.ports.on_status(address)
+        else:
+            self._forget_port(address)
 
-    def on_closed(self, connections: Container[int], now: float) -> None:
-        """Handle the closing of connections to the port for statuses."""
-        for address in [address for address, each in self._connections.items() if each in connections]:
-            self._on_disconnected(address, now)
+    # --- the processes of original executors ---
 
-    def _on_other_connection(self, address: Address, now: float) -> None:
-        if address in self._connections:  # its machine has failed, so the earlier connection was never closed
-            self._on_disconnected(address, now)
-        elif address in self._unheard:
-            self._unheard.remove(address)
-            self._owner.handed_over.on_between_calls(address, now)
+    def follow_ports(self, now: float) -> None:
+        """Handle what has happened to the connections to original executors."""
+        for address, state in self._out.ports.changes():
+            if state is BROKEN:
+                self._unheard[address] = now
+                self._table.set_cut_off(address, is_cut_off=True)
+            elif state is OPEN:
+                self._table.set_cut_off(address, is_cut_off=False)
+            elif state is GONE:
+                self._on_gone(address, now)
 
-    def _on_disconnected(self, address: Address, now: float) -> None:
-        """Handle the end of an original executor's process. It gets no calls until the next one reports."""
-        del self._connections[address]
-        self._table.suspect(address)
+    def _look_for_restart(self, address: Address, message: internal_pb2.ThreadStatus, now: float) -> None:
+        """Handle an end of an original executor's process that comes before this status."""
+        self.follow_ports(now)
+        executor = self._table.executors.get(address)
+        if executor is not None and executor.listed and not (message.functions or message.process):
+            self._table.restarts(address, now)  # it loses functions in no other way
+            self._on_ended(address, now)
+        if (since := self._unheard.pop(address, None)) is not None:
+            self._table.set_cut_off(address, is_cut_off=False)
+            self._owner.handed_over.on_between_calls(address, now, since)
+
+    def _on_gone(self, address: Address, now: float) -> None:
+        """Fail the calls of an original executor whose process has ended, and let its pins move."""
+        self._unheard.pop(address, None)
+        self._unpins.pop(address, None)
         self._out.give_up(address)
         self._on_ended(address, now)
+        if address in self._table.executors:
+            self._table.restarts(address, now)
+            self._events.add(ExecutorEnded(address, now), urgent=True)
+        else:
+            self._forget_port(address)
+
+    def _forget_port(self, address: Address) -> None:
+        self._unheard.pop(address, None)
+        self._out.ports.forget(address)
 
     def on_restored(self, now: float) -> None:
         """Apply the events that had to wait until the owner had the calls of an earlier process."""
@@ -150,9 +167,12 @@ class ExecutorUpdates:
         for address in self._ended:
             self._owner.handed_over.on_executor_ended(address, now)
         with_calls = self._owner.handed_over.executors()
-        self._unheard = with_calls - self._connections.keys()
-        for address in sorted(with_calls & self._connections.keys()):
-            self._owner.handed_over.on_between_calls(address, now)
+        restored_at = self._owner.handed_over.last_restored_at
+        for address in sorted(with_calls):
+            if address in self._out.ports.states:  # it has reported to this Ingress
+                self._owner.handed_over.on_between_calls(address, now, restored_at)
+            else:
+                self._unheard[address] = restored_at
         for address in sorted(with_calls - self._table.executors.keys()):
             self._silent[address] = now  # it may have gone while no Ingress was there
         for address in sorted({*self._table.ours, *self._owner.sessions.by_address}):
@@ -194,7 +214,7 @@ class ExecutorUpdates:
             self._apply_status(end, now)
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
-        self._send_unpins(status.address, now)
+        self._send_unpins_if_idle(status.address, now)
         if not status.running and (changed or not self._startup.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._on_ended(status.address, now)
@@ -222,10 +242,14 @@ class ExecutorUpdates:
             self._send_unpins(address, now)
             self._events.add(ExecutorTimedOut(address, now))
             self._out.give_up(address)
+            if self._out.ports.states.get(address) is not OPEN:
+                self._out.ports.forget(address)
+        for address in [*self._unpins]:
+            self._send_unpins_if_idle(address, now)
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
-                self._connections.pop(address, None)
+                self._forget_port(address)
                 self._on_ended(address, now)
         self._owner.handed_over.expire(now, self._silent.__contains__)
 
@@ -275,14 +299,24 @@ class ExecutorUpdates:
                 continue
             if kind == "unpin":
                 self._unpins.setdefault(address, {})[message] = None
-                if self._table.is_booked(address):
-                    self._table.unpinned(address, message.decode())
-                else:
-                    self._send_unpins(address, now)
+                self._send_unpins_if_idle(address, now)
+                self._table.unpinned(address, message.decode())
             else:
                 self._send_unpins(address, now)
                 self._table.pin_sent(address)
                 self._out.put(address, kind, message)
+
+    def _send_unpins_if_idle(self, address: Address, now: float) -> None:
+        """Send the unpins of an executor, unless it may still have calls that they would end."""
+        executor = self._table.executors.get(address)
+        if executor is None or address not in self._unpins or executor.takes_runs:
+            self._send_unpins(address, now)
+            return
+        others = executor.functions.difference(map(bytes.decode, self._unpins[address]))
+        is_draining = others and self._owner.handed_over.has_sent(address, since=now - DRAIN_S)
+        self._table.will_be_unpinned(address)
+        if not (is_draining or self._table.is_booked(address)):
+            self._send_unpins(address, now)
 
     def _send_unpins(self, address: Address, now: float) -> None:
         functions = self._unpins.pop(address, ())

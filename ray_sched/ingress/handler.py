@@ -191,7 +191,8 @@ class CallHandler:
     @property
     def is_due(self) -> object:
         """True if there is something to do soon, even if no messages come."""
-        return self.requests.accepted or self.startup.deferred or self._dispatcher.waiting.count
+        requests = self.requests
+        return requests.accepted or requests.paused or self.startup.deferred or self._waiting.count
 
     def due_at(self) -> float:
         """Return when `flush` has something to do."""

@@ -284,19 +284,16 @@ class IngressLoop:
         )
 
     def _listen_to_executors(self, socket: Socket) -> None:
-        """Handle statuses, and the end of the connections on which they come."""
-        connections, executors, port = Connections(socket), self.executors, ports.STATUS
+        """Handle statuses, and what happens to the ports of original executors."""
+        executors, port = self.executors, ports.STATUS
 
-        def on_status(body: bytes, now: float) -> None:
-            executors.on_status(body, now, connections.latest)
-
-        def on_closed(events: Socket, now: float) -> bool:
-            executors.on_closed({*connections.closed()}, now)
+        def on_ports(events: Socket, now: float) -> bool:
+            executors.follow_ports(now)
             return False
 
         limits = self._limit(port), self.counts, self.counts.drop
-        self._add(connections.events, on_closed)
-        self._add(socket, push_handler(port, on_status, *limits, connections.take))
+        self._add(self.out.ports.events, on_ports)
+        self._add(socket, push_handler(port, partial(executors.on_status, is_over_tcp=True), *limits))
         self._listen_locally(port, push_handler(port, executors.on_status, *limits, None))
 
     def _bound(self, port: ports.Port) -> Socket:

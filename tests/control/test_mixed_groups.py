@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -98,13 +99,53 @@ def test_a_call_goes_on_or_fails_if_its_original_executor_restarts(
     executor = neighbours.original_executor(pusher=processes[0], reports_calls=False)
     future = neighbours.client.function(abs).options(retries=1)(-1)
     for attempt in 1, 2:
-        executor.wait_for("call", attempt)
+        executor.wait_for("call")
         if closes:
             processes[attempt - 1].close()
         executor.restart(processes[attempt])
     with pytest.raises(ray_sched.ExecutorDiedError):
         future.result(WAIT_S)
-    assert len(executor.received("call")) == 2
+    assert not executor.received("call"), "there is no third attempt"
+
+
+def test_an_executor_may_open_a_new_connection_for_each_status(neighbours: Neighbours) -> None:
+    client = neighbours.client
+    with closing(Pusher()) as first:
+        executor = neighbours.original_executor(pusher=first)
+        client.register(lambda library: 1, "f")
+        client.register_dag("d", ["f"])
+    with LegacyClient(HOST) as original:
+        for count in range(1, 4):
+            with closing(Pusher()) as pusher:
+                counts = neighbours.actors[names.INGRESS].status()["counts"]
+                executor.report_over(pusher)
+                eventually(partial(has_more_statuses, neighbours, counts["statuses"]), "the status is there")
+            assert original.call_dag("d").success
+            ids = [schedule.id for schedule in executor.wait_for("schedule", count)]
+    assert not client._kvs.existing(ids), "no call has got an error"
+
+
+def has_more_statuses(neighbours: Neighbours, count: int) -> bool:
+    return bool(neighbours.actors[names.INGRESS].status()["counts"]["statuses"] > count)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_pins_of_an_original_executor_that_ends_move_and_calls_wait(
+    neighbours: Neighbours, returns: bool
+) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    client.register(lambda library: 1, "f")
+    client.register_dag("d", ["f"])
+    executor.close()
+    eventually(lambda: not neighbours.actors[names.POLICY].locations(), "its end is known")
+    with LegacyClient(HOST) as original:
+        reply = original.call_dag("d")
+    assert reply.success
+    if returns:
+        executor.restart(neighbours.pusher)
+    else:
+        executor = neighbours.original_executor(1)
+    assert [schedule.id for schedule in executor.wait_for("schedule")] == [reply.response_id]
 
 
 def test_a_status_that_crosses_a_call_does_not_fail_it(neighbours: Neighbours) -> None:

@@ -17,6 +17,7 @@ from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.policies import load_policy
 from ray_sched.ingress import handler
 from ray_sched.ingress.handler import CallHandler, Files
+from ray_sched.ingress.port_watch import OPEN, PortState
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -26,6 +27,25 @@ _load_policy = functools.cache(load_policy)
 
 def _fail(message: str) -> None:
     raise AssertionError(message)
+
+
+class PlayedPorts:
+    """Stands in for the `PortWatch`. A test adds what happens to the ports to `pending`."""
+
+    def __init__(self) -> None:
+        self.states: dict[Address, PortState] = {}
+        self.pending: list[tuple[Address, PortState]] = []
+
+    def on_status(self, address: Address) -> None:
+        self.states[address] = OPEN
+
+    def forget(self, address: Address) -> None:
+        self.states.pop(address, None)
+
+    def changes(self) -> list[tuple[Address, PortState]]:
+        changes, self.pending = self.pending, []
+        self.states.update(changes)
+        return changes
 
 
 class _Sender:
@@ -70,7 +90,7 @@ class Ingress:
         """Begin a new process. `clock` has `time` and `monotonic`, as the module `time` has."""
         around: Any = self
         sender: Any = _Sender(self)
-        self.counts = Counts()
+        self.counts, self.ports = Counts(), PlayedPorts()
         with mock.patch.multiple(handler, time=clock, load_policy=_load_policy):
             self.handler = CallHandler(
                 self.config, around, self.files, sender, around, self.counts, rng, clock.monotonic()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from ray_sched.config import Config
@@ -45,7 +45,8 @@ class HandedOverCalls:
         self._timeout_s = config.scheduler.silent_call_timeout_s
         self._calls: OrderedDict[Call, float] = OrderedDict()
         """The calls, each with the time at which it was sent."""
-        self._last_restored_at = -math.inf
+        self.last_restored_at = -math.inf
+        """When an earlier Ingress has handed over its last call."""
 
     def add(self, call: Call, now: float) -> None:
         self._calls[call] = now
@@ -76,15 +77,20 @@ class HandedOverCalls:
     def on_executor_ended(self, address: Address, now: float) -> None:
         self._fail(lambda call: address in _executors_of(call), EXECUTOR_ENDED, now)
 
-    def on_between_calls(self, address: Address, now: float) -> None:
-        """Fail the one-shot calls that an earlier Ingress has handed over to this executor.
+    def has_sent(self, address: Address, since: float) -> bool:
+        """Return whether an executor was handed a call after that time."""
+        latest = takewhile(lambda call: self._calls[call] > since, reversed(self._calls))
+        return any(address in _executors_of(call) for call in latest)
 
-        The executor reports to this Ingress for the first time, so it runs none of them now. If such a call
-        has no result, the executor has restarted.
+    def on_between_calls(self, address: Address, now: float, sent_until: float) -> None:
+        """Fail the one-shot calls that were handed over to an executor up to a time.
+
+        The executor has just reported, so it runs none of them now. If such a call has no result, the
+        executor has restarted.
         """
 
         def is_over(call: Call) -> bool:
-            is_earlier = self._calls[call] <= self._last_restored_at
+            is_earlier = self._calls[call] <= sent_until
             return is_earlier and not call.header.is_dag and address in _executors_of(call)
 
         self._fail(is_over, EXECUTOR_ENDED, now)
@@ -107,7 +113,7 @@ class HandedOverCalls:
         for call in sorted(calls, key=lambda call: call.changed_at):
             self.add(call, min(now, call.changed_at))
         self._fail(lambda call: GIVE_UP in call.marks, INGRESS_ENDED, now)
-        last = self._last_restored_at = max(self._calls.values(), default=-math.inf)
+        last = self.last_restored_at = max(self._calls.values(), default=-math.inf)
         # A continuation may have come back to that process.
         self._fail(
             lambda call: call.header.is_continued or self._calls[call] >= last - LAST_SENDS_S,

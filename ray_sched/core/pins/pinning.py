@@ -50,7 +50,7 @@ REPAIR_DELAY_S: Final = 0.05
 """When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
 RETRY_S: Final = 1.0
 RETURN_S: Final = 5.0
-"""How long pins that find no executor wait for an executor that Ray restarts."""
+"""How long pins that find no executor wait for an executor that restarts."""
 REPORT_S: Final = 15.0
 """After a restart, how long a function waits for a silent executor that had it, before it is pinned again."""
 
@@ -92,7 +92,7 @@ class Pinning:
         self.to_add = ToAdd()
         """By kind, what the user has to do for further executors: see `ToAdd`."""
         self._returning: dict[Address, float] = {}
-        """Executors that Ray restarts, and until when pins wait for them."""
+        """Executors that restart, and until when pins wait for them."""
         self._last_tick: float | None = None
 
     def held(self) -> list[Pin]:
@@ -293,7 +293,7 @@ class Pinning:
         return self._advance(now)
 
     def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
-        """Handle an executor that has left, died, or is silent. `returns` is true if Ray restarts it."""
+        """Handle an executor that has left, died, or is silent. `returns` is true if it restarts."""
         if returns:
             self._returning.setdefault(address, now + RETURN_S)
         self._recalled.pop(address, None)

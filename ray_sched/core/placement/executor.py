@@ -74,6 +74,10 @@ class Executor:
 
     Until that time, a status that names the function counts as sent before the executor's end.
     """
+    is_draining: bool = False
+    """True from the decision to unpin a function of an original executor until the unpin is sent."""
+    is_cut_off: bool = False
+    """True if the connection to an original executor has broken, and it is not known yet why."""
 
     free: bool = False
     """True if the executor is in the table's `free` pool."""

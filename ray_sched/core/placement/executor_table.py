@@ -8,8 +8,8 @@ An executor is gone when
 - it has sent no status for `executor_timeout_s`, or
 - Ray reports its death, or its next process reports for the first time.
 
-An executor that is gone is removed from the table. Only one that Ray restarts stays there, but holds nothing
-and gets no call until its new process has sent a status.
+An executor that is gone is removed from the table. One that Ray restarts stays there, and so does an original
+one whose process has ended. It holds nothing and gets no call until its new process has sent a status.
 
 A status lists all functions that an executor holds. If a function is missing, the executor was restarted or
 has unpinned it. New pins are an exception for a short time: the answer to a pin, and a status that was sent
@@ -38,6 +38,9 @@ OURS_GRACE_S = 5.0
 """How long a status of one of our executors can arrive after its answer to a later pin: TCP repeats lost
 packets after up to three seconds."""
 
+LOST_S = 60.0
+"""How long a function counts as lost in a restart, unless it is pinned again."""
+
 DEPARTED_KEPT = 10_000
 """How many departed executors are remembered, so that old reports of other schedulers do not revive them."""
 
@@ -52,6 +55,8 @@ class ExecutorTable(Availability):
         """How long a pin counts although a status does not list it."""
         self._executor_timeout_s = config.scheduler.executor_timeout_s
         self.cached_keys = CachedKeys()
+        self.lost_at: dict[str, float] = {}
+        """When functions have lost their last pin, because the process of an original executor has ended."""
         self._departed: dict[Address, None] = {}
         self._replaced: dict[Address, int] = {}
         """The last process of each restarted executor that has ended."""
@@ -196,11 +201,15 @@ class ExecutorTable(Availability):
             executor.awaiting_status = True
             self._remove_function(executor, function)
 
+    def will_be_unpinned(self, address: Address) -> None:
+        """Send an original executor no further DAG calls, because an unpin is going to end its process."""
+        self.executors[address].is_draining = True
+
     def await_restart(self, address: Address, function: str, now: float) -> None:
-        """Send an original executor no one-shot call until it has restarted after this unpin."""
+        """Send an original executor no call until it has restarted after this unpin."""
         executor = self.executors.get(address)
         if executor is not None and not executor.takes_runs:
-            executor.unpinned = function, now + RESTART_S
+            executor.unpinned, executor.is_draining = (function, now + RESTART_S), False
             self._update_free(executor)
 
     def assume_free(self, address: Address) -> None:
@@ -269,6 +278,7 @@ class ExecutorTable(Availability):
 
     def _add_function(self, executor: Executor, function: str) -> None:
         executor.functions.add(function)
+        self.lost_at.pop(function, None)
         executor.listed = None
         self.functions.setdefault(function, ExecutorPool()).add(executor)
         self._update_free(executor)
@@ -328,6 +338,22 @@ class ExecutorTable(Availability):
             self._set_free(executor, False)
             self._forget_load(executor)
 
+    def restarts(self, address: Address, now: float) -> None:
+        """Note that the process of an original executor has ended. Usually the next one follows."""
+        executor = self.executors[address]
+        held = [*executor.functions]
+        self.died(address)
+        executor.awaiting_status, executor.unpinned = True, None
+        executor.is_draining = executor.is_cut_off = False
+        self.lost_at.update({function: now for function in held if function not in self.functions})
+
+    def set_cut_off(self, address: Address, *, is_cut_off: bool) -> None:
+        """Note that the connection to an original executor has broken, or that the executor is back."""
+        executor = self.executors.get(address)
+        if executor is not None and executor.is_cut_off != is_cut_off:
+            executor.is_cut_off = is_cut_off
+            self._set_suspected(executor, is_cut_off or executor.full)
+
     def remove_silent(self, now: float, period_s: float = 0.0) -> list[Address]:
         """Remove and return the executors that have been silent for too long.
 
@@ -338,6 +364,7 @@ class ExecutorTable(Availability):
         if pause_s > MAX_PAUSE_S:
             for executor in self.executors.values():
                 executor.last_seen = min(executor.last_seen + pause_s, now)
+        self.lost_at = {function: at for function, at in self.lost_at.items() if now - at < LOST_S}
         next_check = now + min(period_s, self._executor_timeout_s / 10)
         silent = [a for a, e in self.executors.items() if next_check - e.last_seen > self._executor_timeout_s]
         for address in silent:

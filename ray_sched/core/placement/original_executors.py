@@ -10,6 +10,8 @@ Original executors report neither their load nor the end of a call, and ignore o
 3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
    treated as in rule 2. The call then goes at once to the executors that hold the functions. While
    such a function has no pin, its DAG calls do not begin.
+4. An original executor restarts after each unpin. The calls of its other DAGs wait until their functions are
+   pinned again.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class OriginalExecutors:
     ) -> None:
         self._table = table
         self._traits = traits
-        self._may_come = may_come
+        self.may_come = may_come
         self._has_settings = has_settings
 
     @property
@@ -105,6 +107,14 @@ class OriginalExecutors:
                 return name
         return ""
 
+    def in_restart(self, plan: Plan) -> str:
+        """Return a function of a DAG whose original executor restarts, or may do so; "" if there is none."""
+        table = self._table
+        for name in plan.names:
+            if name in table.lost_at or any(map(_may_end, table.functions.get(name) or ())):
+                return name
+        return ""
+
     def hold(self, function: str) -> bool:
         """Return whether an original executor holds a function. One that has not reported yet may be ours."""
         return any(
@@ -117,7 +127,7 @@ class OriginalExecutors:
     def has_ours(self, kind: str, now: float) -> bool:
         """Return whether our executors of a kind are there, or will come."""
         table = self._table
-        if table.reporting[kind].items or self._may_come(kind, now):
+        if table.reporting[kind].items or self.may_come(kind, now):
             return True
         return any(table.executors[address].kind == kind for address in table.ours)
 
@@ -184,10 +194,16 @@ def pick_holders(
             executor = policy.pick(pool, requests.get(name, request), table, rng)
         if executor is not None and executor.suspected:
             executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
+        if executor is not None and _may_end(executor):
+            executor = next((each for each in pool if not (each.suspected or _may_end(each))), None)
         if executor is None:
             break
         picked.append(executor)
     return picked
+
+
+def _may_end(executor: Executor) -> object:
+    return executor.unpinned or executor.is_draining or executor.is_cut_off
 
 
 def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) -> None:

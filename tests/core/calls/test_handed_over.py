@@ -56,7 +56,9 @@ def test_a_status_after_a_restart_ends_only_the_one_shot_calls_of_the_earlier_in
     group.now += 1
     group.original(0, "a", "b")
     group.call("f", "new")
-    group.owner.handed_over.on_between_calls(("10.0.0.1", 0), group.now)
+    group.owner.handed_over.on_between_calls(
+        ("10.0.0.1", 0), group.now, group.owner.handed_over.last_restored_at
+    )
     assert errors(group).keys() == {"earlier", "last"}
 
 

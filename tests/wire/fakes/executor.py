@@ -87,9 +87,13 @@ class FakeExecutor:
         self._held: list[m.PinFunction] = []
         self._left = False
         self._lock = threading.RLock()
+        self._layout = layout
+        self.mailbox = self._bound()
+
+    def _bound(self) -> Mailbox:
         kinds = ("pin", "unpin", "call", "schedule", "trigger", "depart", "user_message")
-        self.mailbox = Mailbox(
-            {kind: ports.tcp(ip, getattr(layout, kind) + tid) for kind in kinds},
+        return Mailbox(
+            {kind: ports.tcp(self.ip, getattr(self._layout, kind) + self.tid) for kind in kinds},
             self._on_message,
             parsers={
                 "pin": m.PinFunction.FromString,
@@ -125,9 +129,16 @@ class FakeExecutor:
             self._send_status(utilization)
 
     def restart(self, pusher: Pusher) -> None:
-        """Report as the next process of this executor does: without functions, and on a new connection."""
+        """Go on as the next process does: with new ports, no functions, no messages, and a new connection."""
+        self.close()
+        self.functions, self._pusher = [], pusher
+        self.mailbox = self._bound()
+        self.report()
+
+    def report_over(self, pusher: Pusher) -> None:
+        """Send a status on another connection."""
         self._pusher = pusher
-        self.report(functions=[])
+        self.report()
 
     def answer_held(self, function: str = "", *, accept: bool = True) -> int:
         """Answer the pins that were held back, of one function or of all. Returns how many."""

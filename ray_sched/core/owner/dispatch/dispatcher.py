@@ -8,25 +8,25 @@ may go to original executors. For functions with batches or state see `placement
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import repeat
 from typing import Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.inputs import Inputs
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import HAND_OVER, SEND, Candidates, HandedOver, Sent
+from ray_sched.core.calls.states import SEND, HandedOver, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
-from ray_sched.core.catalog.registry import arguments_of, is_private
+from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.owner.dag_runs import DagRuns
+from ray_sched.core.owner.dispatch.handing_over import HandingOver, given_to_functions
 from ray_sched.core.owner.dispatch.pacing import Pacing
 from ray_sched.core.owner.dispatch.routes import Route, Routes
 from ray_sched.core.owner.dispatch.run_messages import RunMessages, constant_part
@@ -41,20 +41,16 @@ from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.original_executors import (
     OriginalExecutors,
-    check_arguments,
-    check_dag_arguments,
-    pick_holders,
 )
 from ray_sched.core.placement.references import may_refer, references_of
 from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import Policy, Request, Rng
-from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
-from ray_sched.wire.codec import advised, parse
+from ray_sched.wire.codec import advised
 
 NO_EXECUTOR_S: Final = 60.0
 """How long calls wait if no known executor can run them, and no further one is going to start.
@@ -97,7 +93,6 @@ class Dispatcher:
         self.to_add = ToAdd()
         self.sent = 0
         """How many calls were sent."""
-        self._handed_over = handed_over
         self._rules = rules
         self._dag_runs = dag_runs
         self._notices = notices
@@ -108,9 +103,6 @@ class Dispatcher:
         self._messages = RunMessages(dag_runs, inputs)
         self._pacing = pacing
         self._near_data = NearData(self.waiting, executors, inputs.bytes_by_machine)
-        self._effects = effects
-        self._policy = policy
-        self._rng = rng
         self._choice = Choice(executors, policy, rng)
         self.functions = FunctionQueues(
             config, self.waiting, executors, self._choice, self.traits, self._messages.bytes_of,
@@ -120,6 +112,9 @@ class Dispatcher:
         self.routes = Routes(self.plans, self.codes, self.functions)
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
+        )
+        self._handing_over = HandingOver(
+            table, executors, self._originals, sessions, handed_over, inputs, effects, policy, rng
         )
         self._known_kinds = tuple(config.kinds)
         self._reserves = Reserves(executors)
@@ -237,11 +232,16 @@ class Dispatcher:
         assert plan is not None
         if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
             _check_functions(plan, call.arguments)
-        if self._originals.get_dag(call, plan, again, now) and self._hand_over_dag(plan, call, now):
+        originals = self._originals
+        is_for_originals = originals.get_dag(call, plan, again, now)
+        if is_for_originals and self._handing_over.send_dag(plan, call, now):
+            self.sent += 1
             return False
-        if name := self._originals.without_pin_on_ours(plan):
+        restarting = originals.in_restart(plan) if is_for_originals or not self._executors.ours else ""
+        if name := restarting or originals.without_pin_on_ours(plan):
             if now - call.came_at >= NO_EXECUTOR_S:
-                raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {NO_PIN}")
+                why = "its executor has ended, and no other one has taken it" if restarting else NO_PIN
+                raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
             self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return False
         if route.is_usual:
@@ -519,59 +519,12 @@ class Dispatcher:
     # --- to original executors ---
 
     def _hand_over_call(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> None:
-        header = call.header
         if not self._originals.may_run(call, queue.kind, now):  # executors have come since it was placed
             self.place(self.waiting.take(queue, call, 1), now)
             return
-        if call.arguments:
-            check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
         self.waiting.take(queue, call, 1)
-        message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
-        self._effects.to_originals.append((executor, original_messages.CALL, message))
-        self._hand_over(call, [executor], (self._executors.free[queue.kind].sizes,), now)
-        self._executors.book(executor)
-
-    def _hand_over_dag(self, plan: Plan, call: Call, now: float) -> bool:
-        """Send a DAG call to the executors that hold its functions.
-
-        Returns False if it has to wait until executors start. Raises RaySchedError.
-        """
-        executors, header, given = self._executors, call.header, _given(call.arguments)
-        requests = {}
-        if may_refer(call.arguments):
-            requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
-        picked = pick_holders(executors, self._policy, self._rng, plan, requests)
-        if len(picked) < len(plan.names):
-            if not all(map(executors.functions.__contains__, plan.names)) and self._may_come(
-                plan.kinds[0], now
-            ):
-                return False
-            name = plan.names[len(picked)]
-            if (
-                is_private(plan.name) and name not in executors.functions
-            ):  # its client then registers it again
-                raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
-            raise NoResourcesError(f"no executor can take {name!r} of DAG {plan.name!r} now: try again")
-        if given or header.is_continued:
-            check_dag_arguments(plan, given, header.fields.continuation, picked)
-        unix_s = call.came_at + self._sessions.unix_offset_s
-        self._effects.to_originals += original_messages.schedules(
-            plan, header, call.id, given, picked, unix_s
-        )
-        sizes = tuple([executors.functions[name].sizes for name in plan.names])
-        self._hand_over(call, picked, sizes, now)
-        return True
-
-    def _hand_over(
-        self, call: Call, picked: list[Executor], sizes: tuple[Candidates, ...], now: float
-    ) -> None:
-        self._table.transition(
-            [call], HAND_OVER, now, HandedOver(tuple([each.address for each in picked]), sizes)
-        )
+        self._handing_over.send_call(call, executor, now)
         self.sent += 1
-        self._executors.note_calls(picked)
-        self._handed_over.add(call, now)
-        self._inputs.on_over([call], now)
 
 
 _without_references: Final = lru_cache(maxsize=1024)(Request)
@@ -581,12 +534,8 @@ def _is_pinned(queue: CallQueue) -> bool:
     return isinstance(queue, FunctionQueue) and queue.key.is_pinned
 
 
-def _given(arguments: bytes) -> Mapping[str, cb.Arguments]:
-    return parse(cb.DagCall, arguments).function_args
-
-
 def _check_functions(plan: Plan, arguments: bytes) -> None:
-    for name in _given(arguments):
+    for name in given_to_functions(arguments):
         if name not in plan.names:
             hint = f"give arguments for {', '.join(plan.names)}"
             if arguments_of(plan.name) in plan.names:

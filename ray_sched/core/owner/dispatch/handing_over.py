@@ -1,0 +1,110 @@
+"""Sends calls to original executors, in the messages of the original protocol.
+
+`placement/original_executors.py` says which calls go there, and `calls/handed_over.py` follows them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ray_sched.core.calls import original_messages
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.handed_over import HandedOverCalls
+from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.states import HAND_OVER, Candidates, HandedOver
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.original_executors import (
+    OriginalExecutors,
+    check_arguments,
+    check_dag_arguments,
+    pick_holders,
+)
+from ray_sched.core.placement.references import may_refer, references_of
+from ray_sched.core.policies import Policy, Request, Rng
+from ray_sched.errors import NoResourcesError, NoSuchDagError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+
+class HandingOver:
+    def __init__(
+        self,
+        table: CallTable,
+        executors: ExecutorTable,
+        originals: OriginalExecutors,
+        sessions: Sessions,
+        handed_over: HandedOverCalls,
+        inputs: Inputs,
+        effects: Effects,
+        policy: Policy,
+        rng: Rng,
+    ) -> None:
+        self._table = table
+        self._executors = executors
+        self._originals = originals
+        self._sessions = sessions
+        self._handed_over = handed_over
+        self._inputs = inputs
+        self._effects = effects
+        self._policy = policy
+        self._rng = rng
+
+    def send_call(self, call: Call, executor: Executor, now: float) -> None:
+        """Send the call of a function, which is in no queue. Raises BadMessageError."""
+        header = call.header
+        if call.arguments:
+            check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
+        message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
+        self._effects.to_originals.append((executor, original_messages.CALL, message))
+        self._note(call, [executor], (self._executors.free[executor.kind].sizes,), now)
+        self._executors.book(executor)
+
+    def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
+        """Send a DAG call to the executors that hold its functions.
+
+        Returns False if it has to wait until executors start. Raises RaySchedError.
+        """
+        executors, header, given = self._executors, call.header, given_to_functions(call.arguments)
+        requests = {}
+        if may_refer(call.arguments):
+            requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
+        picked = pick_holders(executors, self._policy, self._rng, plan, requests)
+        if len(picked) < len(plan.names):
+            self._check_may_wait(plan, plan.names[len(picked)], now)
+            return False
+        if given or header.is_continued:
+            check_dag_arguments(plan, given, header.fields.continuation, picked)
+        unix_s = call.came_at + self._sessions.unix_offset_s
+        self._effects.to_originals += original_messages.schedules(
+            plan, header, call.id, given, picked, unix_s
+        )
+        self._note(call, picked, tuple([executors.functions[name].sizes for name in plan.names]), now)
+        return True
+
+    def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
+        """Raise RaySchedError unless an executor may come for a function of a DAG."""
+        pinned, originals = self._executors.functions, self._originals
+        lacks_pin = not all(map(pinned.__contains__, plan.names))
+        if originals.in_restart(plan) or (lacks_pin and originals.may_come(plan.kinds[0], now)):
+            return
+        if is_private(plan.name) and function not in pinned:  # its client then registers it again
+            raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
+        raise NoResourcesError(f"no executor can take {function!r} of DAG {plan.name!r} now: try again")
+
+    def _note(self, call: Call, picked: list[Executor], sizes: tuple[Candidates, ...], now: float) -> None:
+        state = HandedOver(tuple([each.address for each in picked]), sizes)
+        self._table.transition([call], HAND_OVER, now, state)
+        self._executors.note_calls(picked)
+        self._handed_over.add(call, now)
+        self._inputs.on_over([call], now)
+
+
+def given_to_functions(arguments: bytes) -> Mapping[str, cb.Arguments]:
+    """Return the arguments of a DAG call, by function. Raises BadMessageError."""
+    return parse(cb.DagCall, arguments).function_args
