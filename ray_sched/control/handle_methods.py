@@ -33,7 +33,15 @@ from ray_sched.cluster.actor_client import Threads
 from ray_sched.cluster.handle import OPTIONS, HandleRequest, Upload
 from ray_sched.cluster.turns import Turn, Turns
 from ray_sched.config import Config
-from ray_sched.errors import ExecutionError, KeyMissingError, RaySchedError, RefusedError, failed
+from ray_sched.errors import (
+    ExecutionError,
+    FunctionNotFoundError,
+    KeyMissingError,
+    NoSuchDagError,
+    RaySchedError,
+    RefusedError,
+    failed,
+)
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.remote_errors import error_of
@@ -46,6 +54,11 @@ _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
 """The threads for each kind of request. DAGs have their own, because they may wait long for executors."""
 _WRITES: Final = ("register", "put", "limit")
 """The methods whose effect a request for any other name may need."""
+_MISSING: Final = FunctionNotFoundError, NoSuchDagError, KeyMissingError
+_UNORDERED: Final = (
+    "With the handle from ray.get_actor, a method may overtake an earlier one: wait for that with ray.get, "
+    "or use ray_sched.get_scheduler(), which keeps the order"
+)
 
 T = TypeVar("T")
 Wait = Coroutine[Any, Any, "RemoteValue"]
@@ -70,6 +83,7 @@ class CallFailed(ExecutionError):
     def __init__(self, value: cb.Value, refused: RefusedError, future: Future[Any]) -> None:
         traceback = textwrap.indent(value.error.traceback, "  ")  # or Ray replaces its first line
         super().__init__(f"{failed(future.what, refused, future.why)}\n{traceback}".rstrip())
+        self.refused = refused
         self._parts = value.SerializeToString(), refused, future.what, future.why
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -118,10 +132,17 @@ class HandleMethods:
         return await _final(result)
 
     async def carry_out(self, request: HandleRequest) -> Any:
-        """Carry out a request from Ray's own handle, which does not name its sender.
+        """Carry out a request from Ray's own handle, which names neither its sender nor its order."""
+        try:
+            return await self._after_arrived(request)
+        except (CallFailed, *_MISSING) as error:
+            refused = error.refused if isinstance(error, CallFailed) else error
+            if not isinstance(refused, _MISSING):
+                raise
+            raise type(refused)(f"{error}. {_UNORDERED}") from None
 
-        It follows the earlier requests for the same name, and all earlier `_WRITES`.
-        """
+    async def _after_arrived(self, request: HandleRequest) -> Any:
+        """Carry out a request after those for the same name, and all `_WRITES`, that have arrived."""
         earlier, done = [*self._writes], asyncio.Event()
         if request.method in _WRITES:
             earlier = []

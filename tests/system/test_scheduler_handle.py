@@ -383,13 +383,33 @@ def test_an_object_ref_is_refused_also_where_a_handle_is_known(scheduler: Any, c
         client.submit(len, [ray.put(1)]).result(WAIT_S)
 
 
-def test_the_methods_of_rays_own_handle_follow_what_they_need(group: Group) -> None:
-    own = ray.get_actor(names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE)
+@pytest.fixture
+def own(group: Group) -> Any:
+    return ray.get_actor(names.actor_name(group.name, names.SCHEDULER), namespace=names.NAMESPACE)
+
+
+def test_a_call_with_rays_own_handle_follows_its_registration_or_names_our_handle(own: Any) -> None:
+    overtaken = []
     for number in range(40):
-        own.put.remote("own_key", number)
-        own.register.remote(lambda library, n=number: (n, library.get("own_key")), f"own_{number % 20}")
-        assert get(own.call.remote(f"own_{number % 20}")) == (number, number)
-    own.register.remote(lambda library: 1, "own_one")
-    own.register_dag.remote("own_dag", ["own_one"])
-    assert get(own.call_dag.remote("own_dag")) == 1
+        registered = own.register.remote(lambda library, n=number: n, f"own_{number}")
+        try:
+            assert get(own.call.remote(f"own_{number}")) == number
+        except ray_sched.FunctionNotFoundError as error:
+            overtaken.append(str(error))
+        get(registered)
+    assert all("get_scheduler()" in text for text in overtaken)
+    assert len(overtaken) <= 4, "Ray rarely changes the order"
+
+
+def test_rays_own_handle_has_the_methods_of_version_0_2(own: Any) -> None:
+    get([own.put.remote("own_key", 1), own.register.remote(lambda library: library.get("own_key"), "own")])
+    get(own.register_dag.remote("own_dag", ["own"]))
+    assert get([own.call_dag.remote("own_dag"), own.get.remote("own_key")]) == [1, 1]
     get(own.delete_dag.remote("own_dag"))
+    for method, error in [
+        (own.call, ray_sched.FunctionNotFoundError),
+        (own.call_dag, ray_sched.NoSuchDagError),
+        (own.get, ray_sched.KeyMissingError),
+    ]:
+        with pytest.raises(error, match=r"own_missing.*use ray_sched\.get_scheduler"):
+            get(method.remote("own_missing"))
