@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.blobs.shared_files import Content
 from ray_sched.errors import (
@@ -97,6 +97,18 @@ class LargeResult:
         return result
 
 
+class Operations(NamedTuple):
+    """What the futures of a client ask it to do: see `in_flight/futures.py`."""
+
+    receive_until: Callable[[Callable[[], bool], float | None], None] = lambda is_done, timeout_s: None
+    cancel: Callable[[Future[Any], bool], bool] = lambda future, force: False
+    is_running: Callable[[Future[Any]], bool] = lambda future: False
+    progress_of: Callable[[Future[Any]], Progress | None] = lambda future: None
+
+
+_NO_OPERATIONS: Final = Operations()
+
+
 class Future(concurrent.futures.Future[R], Generic[R]):
     """The result of a call, which may not be there yet.
 
@@ -139,12 +151,9 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         id: str,
         key: str | None,
         host: str,
-        receive_until: Callable[[Callable[[], bool], float | None], None] = lambda is_done, timeout_s: None,
-        cancel: Callable[[Future[Any], bool], bool] = lambda future, force: False,
-        is_running: Callable[[Future[Any]], bool] = lambda future: False,
-        progress_of: Callable[[Future[Any]], Progress | None] = lambda future: None,
+        operations: Operations = _NO_OPERATIONS,
     ) -> None:
-        """`what` names the call in errors. For the functions see `Connection.receive_until` and `Calls`.
+        """`what` names the call in errors.
 
         `set_result` takes a serialized `Value`, a lattice, a function that reads the lattice, or a
         `LargeResult`.
@@ -152,10 +161,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         # As the standard library's constructor, but with a smaller condition.
         condition: Any = _Condition()
         self._condition, condition.waiting, self._state = condition, None, PENDING
-        self._receive_until = receive_until
-        self._cancel = cancel
-        self._is_running = is_running
-        self._progress_of = progress_of
+        self._operations = operations
         self.host = host
         """Not for users: the host of the call's group."""
         self.what = what
@@ -293,7 +299,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
 
     def running(self) -> bool:
         """Ask the scheduler whether an executor has the call. If so, `cancel` needs `force`."""
-        return not self.has_ended() and self._is_running(self)
+        return not self.has_ended() and self._operations.is_running(self)
 
     def progress(self) -> Progress | None:
         """Return what the function has last reported with `current_call().progress`. This asks the scheduler.
@@ -303,7 +309,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         Raises:
             TimedOutError: The scheduler does not answer.
         """
-        return None if self.has_ended() else self._progress_of(self)
+        return None if self.has_ended() else self._operations.progress_of(self)
 
     def cancel(self, force: bool = False) -> bool:
         """Cancel the call if no executor has it yet.
@@ -314,7 +320,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         Returns:
             Whether the call is cancelled. Then `result` raises `concurrent.futures.CancelledError`.
         """
-        if not self.has_ended() and self._cancel(self, force) and super().cancel():
+        if not self.has_ended() and self._operations.cancel(self, force) and super().cancel():
             self.set_running_or_notify_cancel()
         return self.cancelled()
 
@@ -396,7 +402,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
             self.check_wait()
         until = None if timeout is None else time.monotonic() + timeout
         with nesting.waiting():
-            self._receive_until(self.has_ended, timeout)
+            self._operations.receive_until(self.has_ended, timeout)
             if self._state == FINISHED:
                 return self._exception
             try:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ray_sched.client import mapping
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, Operations
 from ray_sched.client.mapping import Mapping
 from ray_sched.errors import BadMessageError, TimedOutError
 
@@ -39,7 +39,7 @@ class Echo:
         self._argument_bytes = argument_bytes
 
     def __call__(self, *args: Any) -> Future[Any]:
-        future: Future[Any] = Future("echo", "", None, "", cancel=lambda future, force: True)
+        future: Future[Any] = Future("echo", "", None, "", Operations(cancel=lambda future, force: True))
         future.argument_bytes = self._argument_bytes
         self.calls.append((future, args[0]))
         if self._ends_at_once:

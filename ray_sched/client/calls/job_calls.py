@@ -87,24 +87,31 @@ class JobFuture(Future[R]):
     """
 
     def defer(self, watch: Callable[[Future[Any]], None], ending_s: Callable[[str], float]) -> None:
-        """Put off `watch` until the future is first used.
+        """Put off `watch` until the future is first used. After Ctrl-C, it is called a second time.
 
         `ending_s` returns how long to wait for the result of an id: 0 unless the call has ended.
         """
-        self._watch, self._ending_s = watch, ending_s
+        self._watch, self._ending_s, self._is_deferred = watch, ending_s, True
         del self._state
 
     def __getattr__(self, name: str) -> Any:
         if name != "_state":
             raise AttributeError(f"a future has no attribute {name!r}")
-        vars(self).setdefault(name, PENDING)
-        if (watch := vars(self).pop("_watch", None)) is not None:
-            watch(self)
+        try:
+            vars(self).setdefault(name, PENDING)
+            if vars(self).pop("_is_deferred", False):
+                self._watch(self)
+        except KeyboardInterrupt:
+            vars(self).setdefault(name, PENDING)
+            vars(self).pop("_is_deferred", False)
+            if not self.has_ended():
+                self._watch(self)
+            raise
         return self._state
 
     @property
     def is_watched(self) -> bool:
-        return "_watch" not in vars(self)
+        return "_is_deferred" not in vars(self)
 
     def done(self, timeout_s: float = 0.0) -> bool:
         if not self.is_watched:  # the call may have ended long ago

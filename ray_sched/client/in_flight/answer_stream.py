@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import threading
 import time
 from collections.abc import Callable, Iterator, Sized
 from typing import Final, Protocol
@@ -71,7 +70,7 @@ class AnswerStream:
         self._streams: dict[int, Incoming] = {0: Incoming()}
         """The current stream and earlier ones, whose last messages may come late."""
         self._unconfirmed_bytes = 0
-        self._is_planned = threading.Lock()
+        self._is_planned = False
         self._next_check = 0.0
         self._missed = 0
         """How many checks in a row the scheduler has not answered.
@@ -82,28 +81,27 @@ class AnswerStream:
     def on_sent(self, now: float) -> None:
         if now >= self._next_check:
             self.check_scheduler(now)
-        if not self._is_planned.locked():
+        if not self._is_planned:
             self._plan()
 
-    def take(self, body: bytes) -> pb.Answers | None:
-        """Return a message if it is the next one. Call `on_taken` when it is handled."""
-        answers = parse(pb.Answers, body)
+    def take(self, answers: pb.Answers, size: int) -> bool:
+        """Return whether a message of this size is the next one. Call `on_taken` when it is handled."""
         if answers.caller != self._caller:  # another client had this address before
-            return None
+            return False
         incoming = self._streams.get(answers.stream) or self._begin(answers.stream)
         seen = incoming.seen
-        self._unconfirmed_bytes += len(body)
+        self._unconfirmed_bytes += size
         if incoming.take(answers.number):
             self.changes += 1
-            return answers
+            return True
         if seen <= incoming.received:  # the gap is new
             self.confirm()
-        return None
+        return False
 
     def on_taken(self) -> None:
         if self._unconfirmed_bytes >= CONFIRM_BYTES:
             self.confirm()
-        elif not self._is_planned.locked():
+        elif not self._is_planned:
             self._plan()
 
     def confirm(self, wait_s: float = 0.0) -> None:
@@ -142,11 +140,18 @@ class AnswerStream:
         return incoming
 
     def _plan(self) -> None:
-        if self._is_planned.acquire(blocking=False):
+        """Start the timer. If two threads start one each, only one of them is renewed."""
+        if self._is_planned:
+            return
+        try:
+            self._is_planned = True
             self._connection.call_later(CONFIRM_S, self._on_timer)
+        except BaseException:  # Ctrl-C
+            self._is_planned = False
+            raise
 
     def _on_timer(self) -> None:
-        self._is_planned.release()
+        self._is_planned = False
         if self._in_flight or self._unconfirmed_bytes:
             self.confirm()
         if self._in_flight:

@@ -59,6 +59,8 @@ class Batches:
         self._lock = threading.RLock()
         self._calls: list[OpenCall] = []
         self._bytes = 0
+        self._may_be_sent = False
+        """True if Ctrl-C has come while `_calls` were being sent."""
         self._called_at = 0.0
         self._has_timer = False
         self._unaccepted: set[OpenCall] = set()
@@ -82,10 +84,14 @@ class Batches:
         is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
         has_company = in_flight > 1 if self._is_for_server else in_flight > ALONE and is_close
         with self._lock:
-            if has_company or self._calls:
-                self._collect(call, has_company)
-            else:
+            if not (has_company or self._calls):
                 self._submit([call])
+                return
+            try:
+                self._collect(call, has_company)
+            except KeyboardInterrupt:
+                self._start_timer()
+                raise
 
     def _collect(self, call: OpenCall, has_company: bool) -> None:
         size, calls = len(call.sent_arguments), self._calls
@@ -115,16 +121,25 @@ class Batches:
             return
         with self._lock:
             # A call may be sent again for two reasons at once. A batch must not have its id twice.
-            calls = [*dict.fromkeys(self._calls)]
+            calls, failure = [*dict.fromkeys(self._calls)], None
+            if self._may_be_sent:  # the scheduler ignores a repeated call only until its answer is confirmed
+                calls = [call for call in calls if not call.future.has_ended()]
             try:
                 if calls:
                     self._submit(calls)
-                return
             except RaySchedError as error:
                 failure = error
-            finally:  # only now: another thread must not find the list empty, and overtake them
+            except KeyboardInterrupt:
+                self._may_be_sent = True
+                self._start_timer()
+                raise
+            except BaseException:
                 self._calls, self._bytes = [], 0
-        self._on_reply(calls, [*map(_id, calls)], failure)
+                raise
+            # Only now: another thread must not find the list empty, and overtake them.
+            self._calls, self._bytes, self._may_be_sent = [], 0, False
+        if failure is not None:
+            self._on_reply(calls, [*map(_id, calls)], failure)
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
@@ -152,8 +167,11 @@ class Batches:
         if (loop := asyncio._get_running_loop()) is not None:
             loop.call_soon(self.send)
         if not self._has_timer and not (loop and self._is_for_server):
-            self._has_timer = True
-            self._connection.call_later(WAIT_S, self._on_timer)
+            self._start_timer()
+
+    def _start_timer(self) -> None:
+        self._has_timer = True
+        self._connection.call_later(WAIT_S, self._on_timer)
 
     def _on_timer(self) -> None:
         self._has_timer = False

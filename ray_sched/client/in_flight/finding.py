@@ -152,7 +152,7 @@ class Finder:
             return
         call = OpenCall(future, b"", b"", timeout_s, None)
         call.is_accepted, call.check = True, check
-        if (known := self._table.sent.setdefault(future.id, call)) is not call:
+        if (known := self._table.sent.setdefault(future.id, call)).future is not future:
             known.future.add_done_callback(partial(self._pass_on, call))
             return
         if not self._is_answer_ahead(made):  # from now on, an answer finds the call in the table

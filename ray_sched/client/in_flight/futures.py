@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ray_sched.client.calls.open_block import OpenBlock
 from ray_sched.client.calls.open_call import OpenCalls
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, Operations
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
 from ray_sched.client.in_flight.receiving import AnswerReader
 from ray_sched.client.transport.connection import Connection
@@ -32,7 +32,8 @@ class Futures:
     def __init__(
         self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
     ) -> None:
-        self.links = connection.host, self._receive_until, self._cancel, self._is_running, self._progress_of
+        operations = Operations(self._receive_until, self._cancel, self._is_running, self._progress_of)
+        self.links = connection.host, operations
         """The last arguments of `Future`."""
         self._connection = connection
         self._table = table

@@ -62,27 +62,38 @@ class AnswerReader:
         self._retry = retry
 
     def on_message(self, kind: str, body: bytes) -> None:
-        if kind != _ANSWERS or (answers := self._channel.answers.take(body)) is None:
+        if kind != _ANSWERS:
             return
-        self._on_answers(deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True)))
+        answers = parse(pb.Answers, body)
+        progress, results = deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True))
+        if not self._channel.answers.take(answers, len(body)):
+            return
+        try:
+            self._on_answers(progress, results)
+        except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
+            self._go_on_later(progress, results)
+            raise
+
+    def _go_on_later(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        def go_on() -> None:
+            try:
+                self._on_answers(progress, results)
+            except BaseException:
+                if progress or results:
+                    self._connection.call_later(0.0, go_on)
+                raise
+
+        self._connection.call_later(0.0, go_on)
 
     def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
-        try:
-            while progress:
-                each = progress.popleft()
-                if (call := call_of(each.id, self._table)) is not None:
-                    try:
-                        _on_progress(call, each.progress)
-                    except Exception as error:
-                        self._table.fail(call, error)
-            self._on_results(results)
-        except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
-            self._connection.call_later(0.0, partial(self._on_answers, progress, results))
-            raise
-        self._channel.answers.on_taken()
-
-    def _on_results(self, results: deque[tuple[str, bytes]]) -> None:
         table = self._table
+        while progress:
+            each = progress.popleft()
+            if (call := call_of(each.id, table)) is not None:
+                try:
+                    _on_progress(call, each.progress)
+                except Exception as error:
+                    table.fail(call, error)
         while results:
             id, answer = results[0]
             if (call := table.sent.get(id)) is None or answer.startswith(blocks.PREFIX):
@@ -98,10 +109,13 @@ class AnswerReader:
             except Exception as error:
                 table.fail(call, error)
             except BaseException:
-                if call.is_own and not call.future.has_ended():  # it may have been removed already
-                    table.unfinished[call.future] = table.sent[id] = call
+                if not call.future.has_ended():  # it may have been removed already
+                    table.sent[id] = call
+                    if call.is_own:
+                        table.unfinished[call.future] = call
                 raise
             results.popleft()
+        self._channel.answers.on_taken()
 
     def _on_answer_without_call(self, id: str, answer: bytes) -> list[Answer]:
         """Handle an answer for a block, or for a call that has ended.

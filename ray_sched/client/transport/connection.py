@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import errno
 import heapq
 import itertools
 import logging
@@ -25,6 +24,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -38,15 +38,16 @@ from ray_sched.client.transport.port_sockets import (
     PortSocket,
     RelayedPortSocket,
     ZeroMqPortSocket,
+    socket_for_requests,
+    socket_for_results,
     take_messages,
 )
-from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.local_channels import LocalChannel
-from ray_sched.wire.ports import FROM_EXECUTORS, FUNCTION_CALL, tcp
+from ray_sched.wire.ports import FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
-from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import new_context
 
 log = logging.getLogger(__name__)
@@ -64,6 +65,8 @@ OnReply = Callable[["list[bytes] | RaySchedError"], None]
 """Is called with the parts of a reply, or with the reason why there is none."""
 _Callback = tuple[Callable[..., None], tuple[Any, ...]]
 """A function, and its arguments."""
+_NO_WAIT: Final = (False,)
+"""For `taken += map(lock.acquire, _NO_WAIT)`. Ctrl-C can end a plain call after it has taken the lock."""
 _on_reply_of: Final = attrgetter("on_reply")
 
 
@@ -112,7 +115,7 @@ class Connection:
                 self._link = self._linked()
                 own_sockets += self._link.socket, self._link.events
             else:
-                own_sockets.append(self._bind(local_ip))
+                own_sockets.append(socket_for_results(self._context, keys, local_ip))
         except BaseException:
             self._authenticator.close()
             self._context.destroy(0)
@@ -306,9 +309,13 @@ class Connection:
                 "results: add a callback to the other one, too, or wait in a thread of your own"
             )
         own_epoll = self._own_epoll
-        if self._closed or own_epoll is None or not self._reader_lock.acquire(blocking=False):
+        if self._closed or own_epoll is None:
             return
+        taken: list[bool] = []
         try:
+            taken += map(self._reader_lock.acquire, _NO_WAIT)
+            if not taken[0]:
+                return
             own_epoll.modify(self._epoll_fd, 0)
             until = math.inf if timeout_s is None else time.monotonic() + timeout_s
             while not is_done() and not self._closed and (left_s := until - time.monotonic()) > 0:
@@ -317,8 +324,11 @@ class Connection:
             if not self._closed:
                 raise
         finally:
-            self._reader_lock.release()
-            self._let_thread_receive(own_epoll)
+            if True in taken:
+                try:
+                    self._reader_lock.release()
+                finally:
+                    self._let_thread_receive(own_epoll)
 
     @contextlib.contextmanager
     def received_by(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
@@ -382,31 +392,41 @@ class Connection:
     def _receive(self, wait_s: float) -> None:
         """Wait for messages and timers for this time at most, and handle them."""
         polled = self._readiness.poll(max(0.0, min(wait_s, IDLE_S, self._next_due - time.monotonic())))
-        due: list[_Callback] = []
-        with self._lock:
-            now = time.monotonic()
-            for socket in self._readiness.take(polled)[0]:
-                for message in (
-                    self._local.take(socket) if type(socket) is LocalChannel else self._take(socket)
-                ):
-                    if len(message) == 2:
-                        self._results_read.append(message)
-                    else:
-                        due += self._replies_in(message, now)
-            if now >= self._next_due or now >= self._checks_deadlines_at:
-                due += self._take_due(now)
+        due: deque[_Callback] = deque()
         state = self._thread_state
-        is_nested, state.is_in_callback = state.is_in_callback, True
+        is_nested = state.is_in_callback
         try:
-            for callback, arguments in due:
-                try:
-                    callback(*arguments)
-                except BaseException as error:
-                    self._on_failed_callback(error)
+            with self._lock:
+                now = time.monotonic()
+                for socket in self._readiness.take(polled)[0]:
+                    for message in (
+                        self._local.take(socket) if type(socket) is LocalChannel else self._take(socket)
+                    ):
+                        if len(message) == 2:
+                            self._results_read.append(message)
+                        else:
+                            due += self._replies_in(message, now)
+                if now >= self._next_due or now >= self._checks_deadlines_at:
+                    self._add_due(due, now)
+            state.is_in_callback = True
+            while due:
+                self._run_callback(due[0][0], *due[0][1])
+                due.popleft()
             if not is_nested:  # a callback that waits for a reply gets no results
                 self._deliver_results()
+        except BaseException:
+            self._go_on_later(due)
+            raise
         finally:
             state.is_in_callback = is_nested
+
+    def _go_on_later(self, due: Iterable[_Callback]) -> None:
+        """Let the connection's own thread do what Ctrl-C has interrupted. One callback may run again."""
+        with self._lock:
+            self._readiness.check_all()
+        self.call_later(0.0, lambda: None)
+        for callback, arguments in due:
+            self.call_later(0.0, partial(callback, *arguments))
 
     def _take(self, socket: Socket) -> list[list[bytes]]:
         messages = take_messages(socket, self._readiness)
@@ -418,8 +438,12 @@ class Connection:
     def _deliver_results(self) -> None:
         """Pass the results to the subscribers, in order. Only one thread at a time does so."""
         results = self._results_read
-        while results and self._delivering.acquire(False):
+        while results:
+            taken: list[bool] = []
             try:
+                taken += map(self._delivering.acquire, _NO_WAIT)
+                if not taken[0]:
+                    return
                 while results:
                     kind, body = results.popleft()
                     for on_message, _ in self._subscribers:
@@ -428,7 +452,8 @@ class Connection:
                         except BaseException as error:
                             self._on_failed_callback(error)
             finally:
-                self._delivering.release()
+                if True in taken:
+                    self._delivering.release()
 
     def _send_unsent(self) -> bool:
         """Send the requests that wait for a connection. Return whether some are left."""
@@ -448,31 +473,30 @@ class Connection:
         return bool(blocked)
 
     def _replies_in(self, message: list[bytes], now: float) -> Iterable[_Callback]:
-        """Return the callbacks of the requests that a message answers, and that have not timed out."""
+        """Take out the callbacks of the requests that a message answers, as the result is iterated."""
         if message[0] == WORKING:
             self._deadlines.on_heard(0, now)
             return ()
         raw, parts = (message[-1], [OK.body]) if message[0] == ACCEPTED else (message[0], message[2:])
         reply = parts if len(parts) in (1, 2) else BadMessageError(f"a reply of {len(parts)} parts")
         numbers = struct.unpack_from(f"<{len(raw) // len(ACCEPTED)}Q", raw)
-        requests = [*filter(None, map(self._requests.pop, numbers, itertools.repeat(None)))]
         if numbers:
             self._deadlines.on_heard(numbers[0], now)
+        requests = filter(None, map(self._requests.pop, numbers, itertools.repeat(None)))
         return zip(map(_on_reply_of, requests), itertools.repeat((reply,)))
 
-    def _take_due(self, now: float) -> list[_Callback]:
-        """Send what waits for a connection, and return the callbacks of the due timers and time-outs."""
+    def _add_due(self, due: deque[_Callback], now: float) -> None:
+        """Send what waits for a connection, and add the callbacks of the due timers and time-outs."""
         self._next_due = now + RESEND_S if self._send_unsent() else math.inf
-        due: list[_Callback] = []
         while self._timers and self._timers[0][0] <= now:
-            due.append((heapq.heappop(self._timers)[2], ()))
+            due.append((self._timers[0][2], ()))
+            heapq.heappop(self._timers)
         if self._timers:
             self._next_due = min(self._next_due, self._timers[0][0])
         # While messages are unread, the replies may be among them: this process was busy, not the scheduler.
         if now >= self._checks_deadlines_at and not self._readiness.unread:
             self._checks_deadlines_at = now + PRECISION_S
             due += [(self._time_out, (number,)) for number in self._deadlines.take_expired(now)]
-        return due
 
     def _run_callback(self, callback: Callable[..., None], *args: object) -> None:
         try:
@@ -515,22 +539,6 @@ class Connection:
 
     # --- opening and closing ---
 
-    def _bind(self, ip: str) -> Socket:
-        try:
-            socket: Socket = self._context.socket(zmq.PULL)
-            socket.linger = 0
-            socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
-            if self._keys is not None:
-                self._keys.bind(socket, FROM_EXECUTORS)
-            socket.bind(f"tcp://{ip}:*")
-        except zmq.ZMQError as error:
-            if error.errno == errno.EMFILE:
-                raise ConfigError(f"this process cannot open another client: {error}") from error
-            raise ConfigError(
-                f"cannot listen on {ip!r}: {error}; is it an address of this machine?"
-            ) from error
-        return socket
-
     def _linked(self) -> Link:
         try:
             return Link(self._context, self._ip, self._relay_port, self._keys)
@@ -549,18 +557,7 @@ class Connection:
         return self._connect_over_tcp(port)
 
     def _connect_over_tcp(self, port: int) -> PortSocket:
-        socket: Socket = self._context.socket(zmq.DEALER)
-        socket.linger = 0
-        # Without a connection, requests wait in `unsent`. ZeroMQ would send them even after their time-out.
-        socket.setsockopt(zmq.IMMEDIATE, 1)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
-        try:
-            if self._keys is not None:
-                self._keys.connect(socket, port)
-            socket.connect(tcp(self._ip, port))
-        except zmq.ZMQError as error:
-            socket.close(0)
-            raise NotRunningError(f"cannot connect to {tcp(self._ip, port)}: {error}") from error
+        socket = socket_for_requests(self._context, self._keys, self._ip, port)
         connected = self._ports[port] = ZeroMqPortSocket(socket, self._readiness)
         self._readiness.add(socket)
         return connected

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import math
 import time
 from abc import ABC, abstractmethod
@@ -11,7 +13,10 @@ from typing import Final
 import zmq
 
 from ray_sched.client.transport.link import Link
+from ray_sched.errors import ConfigError, NotRunningError
 from ray_sched.wire import local_channels
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import FROM_EXECUTORS, tcp
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, refuses, send_part
@@ -61,6 +66,10 @@ class ZeroMqPortSocket(PortSocket):
             send_part(self._socket, frames[-1], DONTWAIT)
         except zmq.Again:
             return False
+        except KeyboardInterrupt:  # end the message, or the next request would become a part of it
+            with contextlib.suppress(zmq.ZMQError):
+                send_part(self._socket, b"", DONTWAIT)
+            raise
         return True
 
     def has_reply(self) -> bool:
@@ -126,12 +135,50 @@ class LocalPortSocket(PortSocket):
             channel.close()
 
 
+def socket_for_results(context: zmq.Context[Socket], keys: Keys | None, ip: str) -> Socket:
+    """Return a socket at a free port of this address. Raises ConfigError."""
+    try:
+        socket: Socket = context.socket(zmq.PULL)
+        socket.linger = 0
+        socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
+        if keys is not None:
+            keys.bind(socket, FROM_EXECUTORS)
+        socket.bind(f"tcp://{ip}:*")
+    except zmq.ZMQError as error:
+        if error.errno == errno.EMFILE:
+            raise ConfigError(f"this process cannot open another client: {error}") from error
+        raise ConfigError(f"cannot listen on {ip!r}: {error}; is it an address of this machine?") from error
+    return socket
+
+
+def socket_for_requests(context: zmq.Context[Socket], keys: Keys | None, ip: str, port: int) -> Socket:
+    """Return a socket that connects to a port of the scheduler. Raises NotRunningError."""
+    socket: Socket = context.socket(zmq.DEALER)
+    socket.linger = 0
+    # Without a connection, requests wait in `unsent`. ZeroMQ would send them even after their time-out.
+    socket.setsockopt(zmq.IMMEDIATE, 1)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
+    try:
+        if keys is not None:
+            keys.connect(socket, port)
+        socket.connect(tcp(ip, port))
+    except zmq.ZMQError as error:
+        socket.close(0)
+        raise NotRunningError(f"cannot connect to {tcp(ip, port)}: {error}") from error
+    return socket
+
+
 def take_messages(socket: Socket, readiness: Readiness) -> list[list[bytes]]:
     """Return up to `BATCH` waiting messages. If there may be more, the next wait finds the socket."""
     messages: list[list[bytes]] = []
-    while has_message(socket):
-        messages.append(receive(socket))
-        if len(messages) == BATCH:
-            readiness.check(socket)
-            break
+    try:
+        while has_message(socket):
+            messages.append(receive(socket))
+            if len(messages) == BATCH:
+                readiness.check(socket)
+                break
+    except KeyboardInterrupt:  # the rest of a message must not count as the next one
+        while socket.getsockopt(zmq.RCVMORE):
+            socket.recv()
+        raise
     return messages

@@ -43,7 +43,7 @@ class Played:
 
     def takes(self, number: int, stream: int = 7, caller: str = "me", size: int = 0) -> bool:
         answers = pb.Answers(caller=caller, stream=stream, number=number, ids=["id"], values=[bytes(size)])
-        is_taken = self.stream.take(answers.SerializeToString()) is not None
+        is_taken = self.stream.take(answers, answers.ByteSize())
         if is_taken:
             self.stream.on_taken()
         return is_taken

@@ -14,6 +14,7 @@ import pytest
 import zmq
 
 from ray_sched.client.transport import connection as module
+from ray_sched.client.transport import port_sockets
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, TimedOutError
 from ray_sched.wire.codec import WORKING
@@ -146,7 +147,7 @@ def test_results_are_received_and_invalid_messages_are_ignored(connection: Conne
 
 
 def test_too_large_results_close_their_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_VALUE_BYTES", 1000)
+    monkeypatch.setattr(port_sockets, "MAX_VALUE_BYTES", 1000)
     connection = Connection(IP, LOCAL_IP)
     results: queue.Queue[str] = queue.Queue()
     connection.subscribe(lambda id, value: results.put(id))

@@ -1,0 +1,101 @@
+"""Ctrl-C at each point of a call. The client goes on, and the futures that the program has get results."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+import sys
+from contextlib import ExitStack, closing
+from functools import partial
+from unittest import mock
+
+import pytest
+
+import ray_sched
+from ray_sched.cluster import names
+from ray_sched.config import Config
+from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.wire import local_channels
+from tests.control.in_process import group
+from tests.control.neighbours import HOST
+from tests.waiting import WAIT_S, eventually
+
+PACKAGE = ray_sched.__path__[0]
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*kvs-path", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+
+
+@pytest.fixture(scope="module")
+def client_with(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("group")
+    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+    with ExitStack() as stack:
+        policy = stack.enter_context(group(config))[names.POLICY]
+        executor = ExecutorServer(config, 0)
+        executor.start()
+        stack.callback(executor.stop)
+        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        clients = {"local": stack.enter_context(closing(ray_sched.connect(HOST)))}
+        with mock.patch.object(local_channels, "connect", return_value=None):
+            clients["zeromq"] = stack.enter_context(closing(ray_sched.connect(HOST)))
+            clients["zeromq"].submit(int).result(WAIT_S)
+        yield clients
+
+
+def interrupted(work, point):
+    """Do the work, and raise KeyboardInterrupt at its nth point in our code. Return that place, or "".
+
+    Python runs the handlers of signals when a function begins, and when a built-in one returns.
+    """
+    points, place = itertools.count(), ""
+
+    def on_event(frame, event, argument):
+        nonlocal place
+        file = frame.f_code.co_filename
+        if event in ("call", "c_return") and file.startswith(PACKAGE) and next(points) == point:
+            place = f"{file}:{frame.f_lineno}, {event}"
+            raise KeyboardInterrupt  # this also removes the profiler
+
+    try:
+        sys.setprofile(on_event)
+        work()
+    except KeyboardInterrupt:
+        pass
+    finally:
+        sys.setprofile(None)
+    return place
+
+
+def one_call(function, futures):
+    futures[1] = function(1)
+    futures[1].result(WAIT_S)
+
+
+def some_calls(function, futures):
+    for number in range(6):
+        futures[number] = function(number)
+    futures[5].result(WAIT_S)
+
+
+def one_job(function, futures):
+    futures[1] = function.enqueue(1)
+    futures[1].result(WAIT_S)
+
+
+@pytest.mark.parametrize("channel", ["local", "zeromq"])
+@pytest.mark.parametrize("work", [one_call, one_job, pytest.param(some_calls, marks=pytest.mark.slow)])
+def test_a_client_goes_on_after_ctrl_c_at_any_point(client_with, work, channel):
+    client = client_with[channel]
+    function = client.function(lambda x: x + 1, name="one")
+    work(function, {})
+    for point in itertools.count():
+        futures = {}
+        if not (place := interrupted(partial(work, function, futures), point)):
+            break
+        futures[100] = function(100)
+        # This wait does not receive, so the client's own thread has to.
+        assert not concurrent.futures.wait(futures.values(), WAIT_S).not_done, place
+        assert [each.result() for each in futures.values()] == [number + 1 for number in futures], place
+    assert point > 100
