@@ -103,7 +103,7 @@ class Catalog:
         self.is_loaded = threading.Event()
         """Set when the functions and DAGs from before a restart are known."""
         self._history = Ring(config.constants.remembered)
-        self._history.on_entry = entry_logger(log, logging.INFO)
+        self._history.report_to(entry_logger(log, logging.INFO))
         self._unnamed = UnnamedDags()
         self._has_scarce_pins = bool(config.functions_per_executor)
         self._renew_at = 0.0

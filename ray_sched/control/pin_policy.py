@@ -96,7 +96,7 @@ class PolicyActor:
             settle_s=config.constants.pin_grace_s,
             remembered=config.constants.remembered,
         )
-        self._pinning.history.on_entry = entry_logger(log, logging.DEBUG)
+        self._pinning.history.report_to(entry_logger(log, logging.DEBUG))
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._pinning.to_add[kind] = ""  # until `_executors` reports the supply
         self._pin_log = PinLog(runtime_file(config, "pins"))

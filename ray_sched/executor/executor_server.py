@@ -71,7 +71,7 @@ class ExecutorServer:
         self.tid = tid
         self.kind = kind
         self.history = History(config.constants.remembered)
-        self.history.on_entry = entry_logger(logger, logging.DEBUG)
+        self.history.report_to(entry_logger(logger, logging.DEBUG))
         self._config = config
         self._on_stuck = on_stuck
         self._on_departed = on_departed

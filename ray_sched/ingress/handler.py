@@ -145,7 +145,7 @@ class CallHandler:
         self._supply: Supply = {}
         self.history = Ring(config.constants.remembered)
         """The history of the requests that were forwarded to the Scheduler."""
-        self.history.on_entry = entry_logger(log, logging.DEBUG)
+        self.history.report_to(entry_logger(log, logging.DEBUG))
         self.work = LongWork()
         self.startup = Startup(self, self.work, counts, self.answer, config.constants.table_timeout_s)
         self.programs = Programs(files.programs, now)

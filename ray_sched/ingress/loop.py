@@ -345,10 +345,10 @@ class IngressLoop:
                 if now >= next_sweep:
                     self._forwarding.sweep(now)
                     self.calls.sweep(now)
-                    readiness.check_all()  # in case a signal was missed
                     next_sweep = now + SWEEP_S
                 if now >= next_tick:
                     self._tick(now)
+                    readiness.check_all()  # in case a signal was missed
                     next_tick = now + heartbeat_s
                 if now >= next_flush:
                     self._flush_statistics()

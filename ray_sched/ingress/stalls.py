@@ -10,7 +10,7 @@ import gc
 import time
 from typing import Final
 
-PRECISION_S: Final = 0.002
+PRECISION_S: Final = 0.01
 """Turns within this time count as one, because reading the processor's clock takes a system call."""
 THRESHOLDS: Final = 10_000, 0, 2**30
 """The thresholds for `gc`. A collection covers two rounds of objects at most, and none is a full one."""

@@ -73,7 +73,7 @@ def fields(**values: object) -> dict[str, Any]:
 
 
 def entry_logger(log: logging.Logger, level: int) -> Callable[[Entry], None] | None:
-    """Return a callback for `Ring.on_entry` that logs each entry, or None if `level` is not logged."""
+    """Return a callback for `Ring.report_to` that logs each entry, or None if `level` is not logged."""
     if not log.isEnabledFor(level):
         return None
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.core.calls.programs import program_of
@@ -49,7 +49,7 @@ home: Home | None = None
 """The group of this executor; None if this process is not an executor."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False)
 class Caller:
     """A function that runs here."""
 
@@ -65,9 +65,9 @@ class Caller:
     """Reports the function's progress: see `Reports.work_done`."""
     is_async: bool = False
     """Whether it runs in the executor's event loop, beside other calls."""
-    has_called: bool = False
+    has_called: bool = field(default=False, init=False)
     """Whether it has made a call or asked for one, so that it may wait for calls."""
-    polled_at: float = math.inf
+    polled_at: float = field(default=math.inf, init=False)
     """When it first asked whether an open call is done, or last made room for one."""
 
     @property

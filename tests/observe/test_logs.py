@@ -86,7 +86,7 @@ def test_entries_of_a_history_are_logged_and_failures_limited(capsys: Capture) -
     configure()
     assert logs.entry_logger(log, logging.DEBUG) is None, "the level is INFO"
     ring = Ring(10)
-    ring.on_entry = logs.entry_logger(log, logging.INFO)
+    ring.report_to(logs.entry_logger(log, logging.INFO))
     ring.note(1.0, ("line", "", "f", "line"), "pin of {} is lost", "f")
     (record,) = records(capsys)
     assert (record["msg"], record["id"], record["about"]) == ("pin of f is lost", "line", "f")

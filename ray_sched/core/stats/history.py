@@ -51,13 +51,22 @@ class Ring:
     def __init__(self, limit: int) -> None:
         self._entries: deque[tuple[Any, ...]] = deque(maxlen=limit)
         """The fields of each `Entry`. Making the object would take longer than keeping it."""
-        self.on_entry: Callable[[Entry], None] | None = None
+        self.add: Callable[[tuple[Any, ...]], None] = self._entries.append
+        """Adds the fields of an `Entry`. The way of a call uses this instead of `note`."""
+
+    def report_to(self, on_entry: Callable[[Entry], None] | None) -> None:
+        """Also pass each further entry to `on_entry`, if there is one."""
+        if on_entry is None:
+            return
+
+        def add(fields: tuple[Any, ...]) -> None:
+            self._entries.append(fields)
+            on_entry(Entry(*fields))
+
+        self.add = add
 
     def note(self, at: float, names: tuple[str, ...], what: str, *facts: Any) -> None:
-        entry = (at, names, what, facts, REQUEST.get())
-        self._entries.append(entry)
-        if self.on_entry is not None:
-            self.on_entry(Entry(*entry))
+        self.add((at, names, what, facts, REQUEST.get()))
 
     def about(self, name: str) -> list[TraceLine]:
         """Return the latest entries with this name or request id, oldest first."""

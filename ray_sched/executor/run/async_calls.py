@@ -190,7 +190,7 @@ class AsyncCalls:
         context = contextvars.copy_context()
         context.run(_state.set, (None, {}) if self._programs is None else self._programs.state)
         if (function := nesting.current()) is not None:
-            own = replace(function, make_room=self._refuse_blocking, is_async=True, has_called=False)
+            own = replace(function, make_room=self._refuse_blocking, is_async=True)
             context.run(nesting.caller.set, own)
         return context
 

@@ -109,7 +109,7 @@ class Endings:
             if type(result) is Failed:
                 raise result.error.with_traceback(result.traceback)
             outcome = self._outcome(request, result, call_s >= LONG_CALL_S or request.header.is_long)
-            self._history.note(time.monotonic(), request.names, "{} is done", request.function)
+            self._history.add((time.monotonic(), request.names, "{} is done", (request.function,)))
         except BaseException as raised:
             outcome, error = self._failure(request, raised)
         if self._prints.open:

@@ -92,7 +92,7 @@ class Runner:
             return self._run_batch(run, running)
         [request], started = run.requests, running.began
         while True:
-            self._history.note(running.began, request.names, "{} runs", request.function)
+            self._history.add((running.began, request.names, "{} runs", (request.function,)))
             result = self._result(run, request, running)
             now = time.monotonic()
             if request.position == request.header.last_position or type(result) is Failed:

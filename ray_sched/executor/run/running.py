@@ -20,7 +20,7 @@ from ray_sched.core.executing.requests import RunRequest
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False)
 class RunningFunction:
     """A function and the requests that it runs for. A `setup` has none."""
 
@@ -32,13 +32,13 @@ class RunningFunction:
     ends_at: float
     """When its time limit is over."""
     thread: int = field(default_factory=threading.get_ident)
-    has_returned: bool = False
+    has_returned: bool = field(default=False, init=False)
     """True while its result is being sent. The time limit does not apply to that."""
-    waiting_threads: int = 0
+    waiting_threads: int = field(default=0, init=False)
     """How many of its threads wait for other calls."""
-    waits: int = 0
+    waits: int = field(default=0, init=False)
     """How often it has begun to wait."""
-    waiting_depth: int = 0
+    waiting_depth: int = field(default=0, init=False)
     """While it waits: only deeper calls may run."""
     on_limit: Callable[[], None] = lambda: None
     """Called when `ends_at` has changed."""
@@ -50,7 +50,8 @@ class RunningFunction:
 
     def on_return(self) -> None:
         self.has_returned = True
-        self.set_limit(math.inf)
+        if self.ends_at < math.inf:
+            self.set_limit(math.inf)
 
 
 class RunningFunctions:
