@@ -105,6 +105,11 @@ def run(function: Caller, work: Callable[[], T]) -> T:
         _running.remove(function)
 
 
+def disregard(requests: Sequence[Any]) -> None:
+    """Let threads that functions start prefer all other functions to the one that runs these calls."""
+    _running[:] = sorted(_running, key=lambda function: function.requests is not requests)
+
+
 def work_for_no_function() -> None:
     """Let the present context call and print as a program does, whichever function runs in this process."""
     caller.set(Caller(-1, contextlib.nullcontext))

@@ -72,7 +72,7 @@ class ExecutorLoad:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.async_depth = 0
-        """Calls below this depth have no room, because async calls are running."""
+        """Calls below this depth have no room, because async calls are running or the process is to end."""
         self.is_late = False
         """True if a function takes much longer than usual."""
         self._run_times: dict[str, _RunTime] = {}

@@ -92,6 +92,8 @@ class AsyncCalls:
         self._by_depth: Counter[int] = Counter()
         self._closed_below = 0
         """Calls below this depth have no room until all tasks have ended."""
+        self._least_depth = 0
+        """Calls below this depth have no room, with or without tasks."""
         self._loop: _Loop | None = None
         self._thread: threading.Thread | None = None
         self._changed = threading.Condition(lock)
@@ -151,6 +153,13 @@ class AsyncCalls:
         self._count(0, 0)
         self._on_change()
 
+    def set_least_depth(self, depth: int) -> None:
+        """Leave no room for calls below this depth, also after all tasks have ended."""
+        if depth != self._least_depth:
+            self._least_depth = depth
+            self._count(0, 0)
+            self._on_change()
+
     def _may_wait_for_calls(self) -> bool:
         return any(call.caller is None or call.caller.has_called for call in self.all.copy())
 
@@ -184,7 +193,7 @@ class AsyncCalls:
         if not self.all:
             self._closed_below = 0
         full = [depth + 1 for depth, number in self._by_depth.items() if number >= self._limit]
-        self._load.async_depth = max([*full, self._closed_below])
+        self._load.async_depth = max([*full, self._closed_below, self._least_depth])
 
     def _context(self) -> contextvars.Context:
         context = contextvars.copy_context()

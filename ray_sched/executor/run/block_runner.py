@@ -71,8 +71,10 @@ class BlockRunner:
             finally:
                 arguments = []  # their destructors may run code of the user
                 lock.acquire()
-            if type(result) in UNFINISHED:
+            if type(result) in UNFINISHED and not running.is_abandoned:
                 result = parts.runner.settled(request, result)
+            if running.is_abandoned:
+                return
             running.has_returned = True
             if limit_s:
                 running.on_return()

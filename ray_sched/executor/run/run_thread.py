@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import signal
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -180,6 +181,7 @@ class RunThread:
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
+        self.running.work_conditions[threading.get_ident()] = condition
         while condition() and not self._parts.stopping.is_set():
             try:
                 if not self._events:
@@ -209,6 +211,7 @@ class RunThread:
                     logger.exception(
                         "The run thread of executor %s goes on after an error", self._parts.place
                     )
+        del self.running.work_conditions[threading.get_ident()]
 
     # --- messages and events ---
 

@@ -94,6 +94,8 @@ class Runner:
         while True:
             self._history.add((running.began, request.names, "{} runs", (request.function,)))
             result = self._result(run, request, running)
+            if running.is_abandoned:
+                return [True]
             now = time.monotonic()
             if request.position == request.header.last_position or type(result) is Failed:
                 running.on_return()
@@ -110,6 +112,8 @@ class Runner:
         for request in run.requests:
             self._history.note(running.began, request.names, "{} runs", request.function)
         results = self._results_of_batch(run, running)
+        if running.is_abandoned:
+            return [True] * len(results)
         now = time.monotonic()
         running.on_return()
         batch_s = now - running.began
@@ -137,6 +141,8 @@ class Runner:
                 self._convert(run, running, function, prepared)
         except BaseException as error:
             return Failed(error)
+        if running.is_abandoned:
+            return None
         if header.has_limit and not request.position:
             self._on_start(request)
         self._prints.set_level(header.prints)
@@ -153,6 +159,8 @@ class Runner:
             self._convert(run, running, function, prepared)
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
+        if running.is_abandoned:
+            return [None] * len(run.requests)
         for request in run.requests:
             if request.header.has_limit:
                 self._on_start(request)

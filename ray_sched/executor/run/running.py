@@ -3,6 +3,8 @@
 An executor runs one function at a time. If that function calls another one and waits for the result, a new
 thread takes over until the wait ends. It runs only calls that are deeper than all calls that wait here. So
 the deepest call never waits for a shallower one, and there is no deadlock (see `runtime.nesting`).
+
+A function that has to stop while the process has other calls is *abandoned*: see `time_limits.py`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,11 @@ from ray_sched.core.executing.events import Run
 from ray_sched.core.executing.load import FOR_READER, ExecutorLoad
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
+from ray_sched.runtime import nesting
+
+
+class Abandoned(BaseException):
+    """Raised in the thread of an abandoned function. `except Exception` does not catch it."""
 
 
 @dataclass(eq=False)
@@ -34,6 +41,8 @@ class RunningFunction:
     thread: int = field(default_factory=threading.get_ident)
     has_returned: bool = field(default=False, init=False)
     """True while its result is being sent. The time limit does not apply to that."""
+    is_abandoned: bool = field(default=False, init=False)
+    """True if its calls end with an error, whatever its thread still does."""
     waiting_threads: int = field(default=0, init=False)
     """How many of its threads wait for other calls."""
     waits: int = field(default=0, init=False)
@@ -76,6 +85,10 @@ class RunningFunctions:
     ) -> None:
         self.all: list[RunningFunction] = []
         """All running functions, including those that wait."""
+        self.abandoned: list[RunningFunction] = []
+        """The abandoned functions whose threads have not returned yet. They are not in `all`."""
+        self.work_conditions: dict[int, Callable[[], bool]] = {}
+        """The condition of `work_while`, for each thread that is in it."""
         self._lock = lock
         self._waiting_depths = load.waits
         self._load = load
@@ -128,6 +141,10 @@ class RunningFunctions:
 
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
+        if function.is_abandoned:
+            self.abandoned.remove(function)
+            self._wake()  # the thread that took over
+            return
         self.all.remove(function)
         if not function.has_returned:
             function.on_return()
@@ -137,19 +154,26 @@ class RunningFunctions:
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.waiting_depth)
 
+    def abandon(self, function: RunningFunction) -> None:
+        """Remove a function that still runs. A new thread does the work of its thread until it returns."""
+        self.end(function)
+        function.is_abandoned = True
+        self.abandoned.append(function)
+        nesting.disregard(function.requests)
+        condition = self.work_conditions[function.thread]
+        self._start_thread(lambda: function in self.abandoned and condition())
+        self._wake()  # if the function waits, a thread has taken over for that
+
     @contextlib.contextmanager
     def waiting(self, function: RunningFunction, for_reader: bool = False) -> Iterator[None]:
         """Run other calls while a thread of this function waits for a call, or for its reader."""
         with self._lock:
             function.waiting_threads += 1
             if function.waiting_threads == 1 and function in self.all:
-                function.waits += 1
-                threading.Thread(
-                    target=self._run_others,
-                    args=(function, function.waits),
-                    name="executor-nested",
-                    daemon=True,
-                ).start()
+                function.waits = wait = function.waits + 1
+                self._start_thread(
+                    lambda: function.waiting_threads > 0 and function.waits == wait and function in self.all
+                )
                 function.waiting_depth = FOR_READER if for_reader else function.depth
                 self._waiting_depths.append(function.waiting_depth)
                 self._load.is_late = False
@@ -166,6 +190,8 @@ class RunningFunctions:
                     self._report()
                     self._wake()  # the thread that took over
                     self._take_back(function, before)
+        if function.is_abandoned and function.thread == threading.get_ident():
+            raise Abandoned
 
     def _take_back(self, function: RunningFunction, before: ProcessState | None) -> None:
         """Switch the process back to the program and variables of a function that has waited.
@@ -179,10 +205,13 @@ class RunningFunctions:
             )
             programs.enter(*before)
 
-    def _run_others(self, function: RunningFunction, wait: int) -> None:
-        """Run other calls until this wait of the function ends."""
+    def _start_thread(self, condition: Callable[[], bool]) -> None:
+        """Run other calls in a new thread while the condition is true."""
+        threading.Thread(
+            target=self._run_others, args=(condition,), name="executor-nested", daemon=True
+        ).start()
+
+    def _run_others(self, condition: Callable[[], bool]) -> None:
         with self._lock:
-            self._work_while(
-                lambda: function.waiting_threads > 0 and function.waits == wait and function in self.all
-            )
+            self._work_while(condition)
         self._wake()  # events that this thread has received may be for another one now

@@ -4,27 +4,46 @@ Python cannot stop a thread that runs user code. So the executor's process ends,
 Before that, the run gets an error, and the queued ones are returned.
 Async functions are cancelled instead (see `async_calls.py`). For functions that hold the GIL, see
 `process/alarm.py`.
+
+The end of the process must not interrupt other calls, such as the one that waits for this function. If there
+are any, the function is *abandoned*:
+
+1. Its run gets the error at once, and `Abandoned` is raised in its thread. A thread that is blocked in C code
+   gets that exception when it returns to Python.
+2. The executor takes only nested calls, because the other calls may need them. The process ends when it has
+   no call left.
+3. A call keeps its lock or limit until it has stopped, so its error waits for its thread. Other calls may
+   wait for that lock. So the process ends anyway if the thread has not returned after `STOP_S`.
 """
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable
+from typing import Final
 
+from ray_sched.core.executing.load import FOR_READER
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.executing.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
+from ray_sched.executor.run.async_calls import STOP_S
 from ray_sched.executor.run.calling import Failed, StoppedError
 from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
 from ray_sched.executor.run.run_thread import SEND_S, RunThread
-from ray_sched.executor.run.running import RunningFunction
+from ray_sched.executor.run.running import Abandoned, RunningFunction
+from ray_sched.runtime.remote_errors import is_ours
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
+
+RAISE_AGAIN_S: Final = 1.0
+"""The pause between two exceptions for an abandoned function, which may catch them."""
 
 
 class TimeLimits:
@@ -34,6 +53,10 @@ class TimeLimits:
         self._parts = parts
         self._run_thread = run_thread
         self._exit_process = exit_process
+        self._raised_at: dict[RunningFunction, float] = {}
+        """All abandoned functions, and when each has got its latest exception."""
+        self._unanswered: dict[RunningFunction, tuple[Failed, float]] = {}
+        """The abandoned functions with a lock or a limit: their errors, and when they were abandoned."""
 
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
@@ -47,6 +70,9 @@ class TimeLimits:
                 self._stop(function, requests, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
         if self._parts.async_calls.all:
             self._check_async(now)
+        if self._raised_at:
+            with self._parts.lock:
+                self._check_abandoned(now)
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
@@ -79,17 +105,47 @@ class TimeLimits:
             if has_ended or function not in self._run_thread.running.all:
                 return
             function.on_return()
-            parts.reports.is_ending = True
-            run_s = time.monotonic() - function.began
-            failed = Failed(error.with_traceback(traceback_of(function.thread)))
-            for request in function.requests:
-                parts.endings.end(request, failed, run_s, run_s)
-            saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
-            self._exit(function.function)
+            failed, now = Failed(error.with_traceback(traceback_of(function.thread))), time.monotonic()
+            self._unanswered[function] = failed, now
+            if len(self._run_thread.running.all) == 1 and not parts.async_calls.all:
+                self._exit(function.function)
+                return
+            self._run_thread.running.abandon(function)
+            self._raised_at[function] = -math.inf
+            if not any(request.header.is_ruled for request in requests):
+                self._answer(function)
+            self._check_abandoned(now)
+            parts.reports.status()
+
+    def _check_abandoned(self, now: float) -> None:
+        """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
+        parts, running = self._parts, self._run_thread.running
+        for function in running.abandoned:
+            if now - self._raised_at[function] >= RAISE_AGAIN_S and _raise_in(function.thread):
+                self._raised_at[function] = now
+        # The reader of a generator may wait for a call of any depth.
+        parts.async_calls.set_least_depth(0 if FOR_READER in parts.load.waits else 1)
+        for function in [each for each in self._unanswered if each not in running.abandoned]:
+            self._answer(function)
+            parts.reports.status()
+        is_stuck = any(now - since > STOP_S for _, since in self._unanswered.values())
+        if is_stuck or not (running.all or parts.async_calls.all):
+            self._exit(next(reversed(self._raised_at)).function)
+
+    def _answer(self, function: RunningFunction) -> None:
+        failed, stopped_at = self._unanswered.pop(function)
+        run_s = stopped_at - function.began
+        for request in function.requests:
+            self._parts.endings.end(request, failed, run_s, run_s)
 
     def _exit(self, function: str) -> None:
         """End the process to stop a function. The caller holds the lock, so that nothing else starts."""
         parts = self._parts
+        parts.reports.is_ending = True
+        self._raised_at.clear()
+        for each in [*self._unanswered]:
+            self._answer(each)
+        saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
         self._run_thread.return_calls()
         parts.load.is_late = True
         parts.reports.status()
@@ -98,6 +154,15 @@ class TimeLimits:
         parts.endings.failure_log.flush()
         parts.stopping.wait(SEND_S)
         self._exit_process()
+
+
+def _raise_in(thread: int) -> bool:
+    """Raise `Abandoned` in a thread. Return False instead if it is in our code, which other calls share."""
+    frame = sys._current_frames().get(thread)
+    if frame is None or is_ours(frame.f_code.co_filename, frame.f_code.co_name):
+        return False
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Abandoned))
+    return True
 
 
 def _too_long(limit_s: float) -> str:

@@ -1,0 +1,145 @@
+"""Stopping a function does not interrupt the other calls of its process."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ray_sched.client.functions import plain
+from ray_sched.executor.run import time_limits
+from ray_sched.runtime import nesting
+from ray_sched.wire import calls_pb2 as pb
+from tests.executor.bench import Bench, failure
+from tests.waiting import WAIT_S, eventually
+
+LIMITED = pb.CallOptions(time_limit_ms=100)
+TOO_LONG = "ERROR: ran for longer than its time limit, 0.1 s"
+
+
+@pytest.fixture
+def ended(bench: Bench, tmp_path: Path) -> Iterator[threading.Event]:
+    """Start an executor, and return the end of its process. A function `NAME` ends at the file `NAME`."""
+
+    def wait(library: Any) -> str:
+        with nesting.waiting():
+            eventually((tmp_path / "wait").exists)
+        (tmp_path / "went on").touch()
+        return "waited"
+
+    def spin(library: Any) -> None:
+        try:
+            while not (tmp_path / "spin").exists():
+                time.sleep(0.005)
+        finally:
+            (tmp_path / "stopped").touch()
+
+    async def task() -> str:
+        nesting.depth_of_calls()
+        (tmp_path / "started").touch()
+        while not (tmp_path / "task").exists():
+            await asyncio.sleep(0.005)
+        return "waited"
+
+    for function in wait, spin:
+        bench.register(function.__name__, function)
+    bench.register("task", plain(task))
+    bench.register("quick", lambda library: 7)
+    bench.let_functions_be_late()
+    ended = threading.Event()
+    bench.start(on_stuck=ended.set)
+    yield ended
+    for name in "wait", "spin", "task":
+        (tmp_path / name).touch()
+
+
+def start_nested(bench: Bench, name: str, options: pb.CallOptions | None = None) -> int:
+    """Start a call. Send it again if it comes back, as an Ingress does."""
+    outcomes, executor = bench.ingress.outcomes, bench.executors[0]
+    while True:
+        run = bench.ingress.run(name, options=options, depth=1)
+        eventually(
+            lambda run=run: run in outcomes or any(f"id-{run}" == f["id"] for f in executor.status()["doing"])
+        )
+        if run not in outcomes or outcomes[run].kind != pb.Outcome.RETURNED:
+            return run
+
+
+def start_waiting(bench: Bench) -> int:
+    run = bench.ingress.run("wait")
+    bench.statuses(lambda status: status.least_depth == 1)
+    return run
+
+
+@pytest.mark.parametrize("outer", ["wait", "task"])
+def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
+    bench: Bench, tmp_path: Path, ended: threading.Event, outer: str
+) -> None:
+    ingress = bench.ingress
+    waiting = start_waiting(bench) if outer == "wait" else ingress.run("task")
+    eventually(lambda: outer == "wait" or (tmp_path / "started").exists())
+    assert failure(ingress.result(start_nested(bench, "spin", LIMITED)))[0] == TOO_LONG
+    assert ingress.result(start_nested(bench, "quick")) == 7
+    assert ingress.outcome(ingress.run("quick")).kind == pb.Outcome.RETURNED
+    eventually(lambda: not bench.executors[0]._run_thread.running.abandoned, "the function has stopped")
+    assert not ended.is_set()
+    (tmp_path / outer).touch()
+    assert ingress.result(waiting) == "waited"
+    assert ended.wait(WAIT_S)
+
+
+def test_nested_calls_run_while_a_cancelled_function_does_not_stop(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)  # as if it were blocked in C code
+    ingress, waiting = bench.ingress, start_waiting(bench)
+    for _ in range(2):
+        blocked = start_nested(bench, "spin")
+        ingress.cancel(blocked)
+        assert ingress.outcome(blocked).kind == pb.Outcome.CANCELLED
+    assert ingress.result(start_nested(bench, "quick")) == 7
+    assert not ended.is_set()
+    (tmp_path / "wait").touch()
+    assert ingress.result(waiting) == "waited"
+    assert ended.wait(WAIT_S) and not (tmp_path / "stopped").exists()
+
+
+def test_a_stopped_function_that_waits_spares_the_deeper_call_and_does_not_go_on(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    ingress, waiting = bench.ingress, start_waiting(bench)
+    deeper = start_nested(bench, "spin")
+    ingress.cancel(waiting)
+    assert ingress.outcome(waiting).kind == pb.Outcome.CANCELLED
+    (tmp_path / "wait").touch()
+    eventually(lambda: not bench.executors[0]._run_thread.running.abandoned, "the function has stopped")
+    assert not ended.is_set() and not (tmp_path / "went on").exists()
+    (tmp_path / "spin").touch()
+    assert ingress.result(deeper) is None
+    assert ended.wait(WAIT_S)
+
+
+@pytest.mark.parametrize("stops", [True, False])
+def test_a_call_keeps_its_lock_until_it_has_stopped(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, stops: bool
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
+    ingress, running = bench.ingress, bench.executors[0]._run_thread.running
+    start_waiting(bench)
+    locked = start_nested(bench, "spin", pb.CallOptions(lock="a"))
+    ingress.cancel(locked)
+    eventually(lambda: running.abandoned)
+    assert ingress.result(start_nested(bench, "quick")) == 7 and locked not in ingress.outcomes
+    if stops:
+        (tmp_path / "spin").touch()
+    else:
+        monkeypatch.setattr(time_limits, "STOP_S", 0.0)
+        assert ended.wait(WAIT_S)
+    assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and ended.is_set() != stops
