@@ -15,7 +15,7 @@ import functools
 import logging
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from django import db
@@ -132,12 +132,19 @@ def _log_once(level: int, message: str, hour: int) -> None:
     log.log(level, "%s", message)
 
 
-def sweep() -> None:
-    """Send all rows, those of each process in their order."""
+def sweep(oldest_before: Collection[str]) -> set[str]:
+    """Send the rows that are left, in their order. Return the oldest row of each process, for the next sweep.
+
+    The rows of a process count as left if its oldest one is still the same. Otherwise that process or another
+    executor is sending them, and each executor would repeat the work.
+    """
+    oldest: dict[str, str] = {}
     after = ""
     while ids := [*_rows().filter(id__gt=after).order_by("id").values_list("id", flat=True)[:ROWS_AT_ONCE]]:
-        _delete(_send(_read(ids)))
+        left = [id for id in ids if oldest.setdefault(id.rpartition("-")[0], id) in oldest_before]
+        _delete(_send(_read(left)))
         after = ids[-1]
+    return {*oldest.values()}
 
 
 @functools.cache
@@ -147,10 +154,11 @@ def start_sweeping() -> None:
 
 def _keep_sweeping() -> None:
     nesting.work_for_no_function()
+    oldest: set[str] = set()
     while True:
         time.sleep(SWEEP_S)
         try:
             with contextlib.closing(db.connections[outbox_database()]):
-                sweep()
+                oldest = sweep(oldest)
         except Exception as error:  # for example, the database restarts
             _log_hourly(logging.ERROR, f"the outbox cannot be read: {error}")

@@ -197,6 +197,21 @@ assert ended(swept).return_value is True
 until(lambda: [*OutboxRow.objects.values_list("id", flat=True)] == [waiting.id])
 OutboxRow.objects.all().delete()
 """
+SWEEPS = """
+from ray_sched.django import outbox
+from ray_sched.django.models import OutboxRow
+sent = []
+outbox._read, outbox._send = list, lambda ids: sent.extend(ids) or ids
+with rolled_back():  # so that the app sees none of these rows
+    OutboxRow.objects.all().delete()
+    OutboxRow.objects.bulk_create(OutboxRow(id) for id in ["dead-1", "dead-2", "sending-1", "sending-2"])
+    oldest = outbox.sweep(())
+    OutboxRow.objects.filter(id="sending-1").delete()
+    oldest = outbox.sweep(oldest)
+    assert sent == ["dead-1", "dead-2"]
+    outbox.sweep(oldest)
+    assert sent == ["dead-1", "dead-2", "sending-2"]
+"""
 WHILE_DOWN = """
 with transaction.atomic():
     result = exists.using(priority=3).enqueue(-1)
@@ -297,7 +312,7 @@ def test_a_task_is_sent_at_the_commit(bank: Project) -> None:
 
 
 def test_the_outbox_has_a_task_until_the_group_has_it(bank: Project) -> None:
-    run(bank, COMMITS + WITH_OUTBOX)
+    run(bank, COMMITS + WITH_OUTBOX + SWEEPS)
 
 
 def test_the_app_sends_what_was_enqueued_while_no_group_answered(bank: Project) -> None:
