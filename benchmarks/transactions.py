@@ -1,11 +1,14 @@
 """Django's tasks in transactions, next to procrastinate on the same PostgreSQL, in turns.
 
     pip install 'procrastinate[django]'    # and PostgreSQL, from Debian or conda-forge
-    python -m benchmarks.transactions [--rounds N]
+    python -m benchmarks.transactions [--rounds N] [--only ROW...]
 
 Both have three worker processes, and PostgreSQL syncs each commit. A task makes no query. It only tells the
 program when it has started. Our backend is measured with its outbox and without it. Only the outbox gives the
 guarantee of procrastinate, so the limit applies to it.
+
+PostgreSQL gets the statistics of a backlog for procrastinate's table. Without them, its query for the next
+job sorts all waiting jobs, and 3,000 tasks take minutes.
 
 The exit code is 1 if a limit is missed.
 """
@@ -57,6 +60,17 @@ else:
     from django_tasks import task
     start = task(start)
     enqueue = start.enqueue
+"""
+STATISTICS: Final = """
+import django
+from django.db import connection
+django.setup()
+connection.cursor().execute('''
+    ALTER TABLE procrastinate_jobs SET (autovacuum_enabled = false);
+    INSERT INTO procrastinate_jobs (queue_name, task_name) SELECT 'default', '' FROM generate_series(1, 3000);
+    ANALYZE procrastinate_jobs;
+    DELETE FROM procrastinate_jobs;
+''')
 """
 PROGRAM: Final = """
 import os, queue, statistics, sys, threading, time, django
@@ -122,9 +136,10 @@ def _programs(stack: contextlib.ExitStack) -> list[subprocess.Popen[str]]:
     files = {"settings.py": f"DATABASE = {database!r}{SETTINGS}", "work/tasks.py": TASKS, "main.py": PROGRAM}
     for name, text in {**files, "work/__init__.py": ""}.items():
         (folder / name).write_text(text)
-    for side in "outbox", "procrastinate":
-        with _running(folder, side, "-m", "django", "migrate", "-v0") as migration:
-            assert migration.wait() == 0
+    migrate, analyze = ("-m", "django", "migrate", "-v0"), ("-c", STATISTICS)
+    for side, command in ("outbox", migrate), ("procrastinate", migrate), ("procrastinate", analyze):
+        with _running(folder, side, *command) as preparation:
+            assert preparation.wait() == 0
     for _ in range(WORKERS):
         stack.enter_context(_running(folder, "procrastinate", "-m", "django", "procrastinate", "worker"))
     settings = {"kvs.path": str(folder / "jobs.db"), "executor.max_count": WORKERS + 1}
@@ -137,19 +152,22 @@ def _programs(stack: contextlib.ExitStack) -> list[subprocess.Popen[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--only", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS)
+    )
     given, is_missed = parser.parse_args(), False
     with contextlib.ExitStack() as stack:
         programs = _programs(stack)
         for program in programs:
             _measure(program, "latency")
         print(f"{'':40}{''.join(f'{side:>15}' for side in SIDES)}  ratios")
-        for row, name in ROWS.items():
+        for row in given.only:
             rounds = [[_measure(program, row) for program in programs] for _ in range(given.rounds)]
             medians = "".join(f"{statistics.median(each):15,.2f}" for each in zip(*rounds, strict=True))
             ratio, without = (statistics.median(each[side] / each[-1] for each in rounds) for side in (0, 1))
             is_missed |= ratio > LIMIT
             verdict = "reached" if ratio <= LIMIT else "MISSED"
-            print(f"{name:40}{medians}  {ratio:.2f}, {without:.2f}  {LIMIT} {verdict}", flush=True)
+            print(f"{ROWS[row]:40}{medians}  {ratio:.2f}, {without:.2f}  {LIMIT} {verdict}", flush=True)
     return int(is_missed)
 
 
