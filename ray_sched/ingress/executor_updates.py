@@ -37,7 +37,7 @@ from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
-from ray_sched.wire.ports import check_executor_address
+from ray_sched.wire.ports import FIRST_PLACED, check_executor_address
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +66,8 @@ class ExecutorUpdates:
         self._events = events
         self._counts = counts
         self._startup = startup
+        self.is_in_new_cluster = False
+        """Whether the group has started its own Ray cluster for this process of the Ingress."""
         self._ended: set[Address] = set()
         """The executors that have ended before the calls were restored."""
         self._verdicts: dict[Address, int] = {}
@@ -162,6 +164,10 @@ class ExecutorUpdates:
 
     def on_restored(self, now: float) -> None:
         """Apply the events that had to wait until the owner had the calls of an earlier process."""
+        for ip, number in self._owner.sessions.by_address if self.is_in_new_cluster else ():
+            # It has ended with the earlier cluster. Ray does not report that, and starts no successor.
+            if ip == self._config.host and number >= FIRST_PLACED and (ip, number) not in self._table.ours:
+                self._verdicts.setdefault((ip, number), 0)
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)
         for address in self._ended:

@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 
+from ray_sched.core.calls.sessions import SUCCESSOR_S
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.ports import FIRST_PLACED
 from tests.ingress.handlers import Ingress
 from tests.world.messages import ADDRESS, header
+from tests.world.node import Node
 
 IDS = [f"a-{number}" for number in range(50)]
 
@@ -51,6 +54,26 @@ def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
     assert ingress.request(cb.FunctionCall(id="a-33", cancel=cb.WAITING)).success
     following = Ingress(tmp_path, ingress.node).begin().finish_all()
     assert following == [id for id in IDS[len(ingress.runs) :] if id != "a-33"]
+
+
+@pytest.mark.parametrize(
+    ("is_in_new_cluster", "number", "is_gone"),
+    [(True, FIRST_PLACED, True), (True, 0, False), (False, FIRST_PLACED, False)],
+)
+def test_a_call_does_not_wait_for_an_executor_that_an_earlier_ray_cluster_had_placed(
+    tmp_path: Path, is_in_new_cluster: bool, number: int, is_gone: bool
+) -> None:
+    earlier = Ingress(tmp_path, host="10.0.0.1")
+    earlier.node = earlier.nodes[number] = Node(("10.0.0.1", number))
+    earlier.begin().request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS))
+    following = Ingress(tmp_path, Node(("10.0.0.2", 0)), host="10.0.0.1")
+    following.handler.executors.is_in_new_cluster = is_in_new_cluster
+    following.begin()
+    for _ in range(int(SUCCESSOR_S) + 1):
+        following.now += 1
+        following.handler.tick(following.now)
+    call = following.handler.owner.table.calls["a-1"]
+    assert call.has_ended == is_gone
 
 
 def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: Ingress) -> None:
