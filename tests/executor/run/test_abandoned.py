@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import ray_sched
 from ray_sched.client.functions import plain
 from ray_sched.executor.run import time_limits
 from ray_sched.runtime import nesting
@@ -33,6 +34,7 @@ def ended(bench: Bench, tmp_path: Path) -> Iterator[threading.Event]:
         return "waited"
 
     def spin(library: Any) -> None:
+        (tmp_path / f"started {ray_sched.current_call().id}").touch()
         try:
             while not (tmp_path / "spin").exists():
                 time.sleep(0.005)
@@ -58,14 +60,12 @@ def ended(bench: Bench, tmp_path: Path) -> Iterator[threading.Event]:
         (tmp_path / name).touch()
 
 
-def start_nested(bench: Bench, name: str, options: pb.CallOptions | None = None) -> int:
+def start_nested(bench: Bench, folder: Path, name: str, options: pb.CallOptions | None = None) -> int:
     """Start a call. Send it again if it comes back, as an Ingress does."""
-    outcomes, executor = bench.ingress.outcomes, bench.executors[0]
+    outcomes = bench.ingress.outcomes
     while True:
         run = bench.ingress.run(name, options=options, depth=1)
-        eventually(
-            lambda run=run: run in outcomes or any(f"id-{run}" == f["id"] for f in executor.status()["doing"])
-        )
+        eventually(lambda run=run: run in outcomes or (folder / f"started id-{run}").exists())
         if run not in outcomes or outcomes[run].kind != pb.Outcome.RETURNED:
             return run
 
@@ -83,8 +83,8 @@ def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
     ingress = bench.ingress
     waiting = start_waiting(bench) if outer == "wait" else ingress.run("task")
     eventually(lambda: outer == "wait" or (tmp_path / "started").exists())
-    assert failure(ingress.result(start_nested(bench, "spin", LIMITED)))[0] == TOO_LONG
-    assert ingress.result(start_nested(bench, "quick")) == 7
+    assert failure(ingress.result(start_nested(bench, tmp_path, "spin", LIMITED)))[0] == TOO_LONG
+    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7
     assert ingress.outcome(ingress.run("quick")).kind == pb.Outcome.RETURNED
     eventually(lambda: not bench.executors[0]._run_thread.running.abandoned, "the function has stopped")
     assert not ended.is_set()
@@ -99,10 +99,10 @@ def test_nested_calls_run_while_a_cancelled_function_does_not_stop(
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)  # as if it were blocked in C code
     ingress, waiting = bench.ingress, start_waiting(bench)
     for _ in range(2):
-        blocked = start_nested(bench, "spin")
+        blocked = start_nested(bench, tmp_path, "spin")
         ingress.cancel(blocked)
         assert ingress.outcome(blocked).kind == pb.Outcome.CANCELLED
-    assert ingress.result(start_nested(bench, "quick")) == 7
+    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7
     assert not ended.is_set()
     (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
@@ -114,7 +114,7 @@ def test_a_stopped_function_that_waits_spares_the_deeper_call_and_does_not_go_on
 ) -> None:
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
     ingress, waiting = bench.ingress, start_waiting(bench)
-    deeper = start_nested(bench, "spin")
+    deeper = start_nested(bench, tmp_path, "spin")
     ingress.cancel(waiting)
     assert ingress.outcome(waiting).kind == pb.Outcome.CANCELLED
     (tmp_path / "wait").touch()
@@ -133,10 +133,10 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
     monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
     ingress, running = bench.ingress, bench.executors[0]._run_thread.running
     start_waiting(bench)
-    locked = start_nested(bench, "spin", pb.CallOptions(lock="a"))
+    locked = start_nested(bench, tmp_path, "spin", pb.CallOptions(lock="a"))
     ingress.cancel(locked)
     eventually(lambda: running.abandoned)
-    assert ingress.result(start_nested(bench, "quick")) == 7 and locked not in ingress.outcomes
+    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7 and locked not in ingress.outcomes
     if stops:
         (tmp_path / "spin").touch()
     else:

@@ -44,12 +44,12 @@ def test_only_deeper_calls_run_while_a_function_waits(bench: Bench, tmp_path: Pa
 def test_a_stopped_function_ends_the_process(
     bench: Bench, tmp_path: Path, time_limit_ms: int, message: str
 ) -> None:
-    go, ended = tmp_path / "go", threading.Event()
-    bench.register("hang", lambda library: eventually(go.exists))
+    go, started, ended = tmp_path / "go", tmp_path / "started", threading.Event()
+    bench.register("hang", lambda library: started.touch() or eventually(go.exists))
     executor = bench.start(on_stuck=ended.set)
     header = pb.CallHeader(name="hang", options=pb.CallOptions(time_limit_ms=time_limit_ms))
     run, behind = bench.ingress.send(header, [cb.Arguments()] * 2)
-    eventually(lambda: bool(executor.status()["doing"]) or ended.is_set())
+    eventually(lambda: started.exists() or ended.is_set())
     if not time_limit_ms:
         bench.ingress.cancel(run)
     assert ended.wait(WAIT_S)
